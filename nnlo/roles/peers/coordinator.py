@@ -7,7 +7,6 @@ if a callback acts on each step.
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from typing import Any
 
@@ -30,14 +29,12 @@ from nnlo.roles.coordinator.base import Coordinator, Observers
 from nnlo.roles.optimizer_state import OptimizerStateReceiver, has_replicated_optimizer
 from nnlo.roles.peers.partition import Spans, split_evenly
 from nnlo.roles.peers.recovery import Membership, NewGroup, Position, ReplicaState
-from nnlo.roles.peers.reporting import FullReportRequester
 from nnlo.roles.peers.shares import SharePolicy
 from nnlo.roles.peers.state import MODEL_PARTS, FullReport, has_average_on_worker
 from nnlo.roles.peers.step_settings import steps_by_optimizer
 from nnlo.roles.peers.window import Round, has_windows, read_rounds
 from nnlo.roles.sync_points import RUNAWAY_MESSAGE
 from nnlo.runtime.memory import release_freed_memory
-from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.serialize import Tree
 from nnlo.tensors.flat import HEADER_BYTES, Arena
 from nnlo.training.plan.job_plan import JobPlan
@@ -54,7 +51,6 @@ class PeerCoordinator(Coordinator):
     def __init__(self, transport: Transport, job: JobPlan, context: RankContext, observers: Observers) -> None:
         self._workers = list(transport.peers[1:])  # those of the current rounds, some of them perhaps lost
         self._context = context
-        self._layout = context.layout
         self._common_weights = context.common_weights
         self._pools = context.train_data.epoch_batches
         self._open_reports(transport, job)
@@ -78,7 +74,8 @@ class PeerCoordinator(Coordinator):
             self._setting_requests[0].post_recv()
 
         self._membership = Membership(transport, self._workers, self._failure_detector)
-        self._requester = FullReportRequester(transport, self._workers[0])
+        self._report_requests = transport.channel(self._workers[0], tags.FULL_REPORT_REQUESTS, HEADER_BYTES)
+        self._has_requested_report = False
         self._control_sender = ControlSender(transport)
         self._rounds = 0
         self._steps = 0
@@ -135,11 +132,7 @@ class PeerCoordinator(Coordinator):
         with suppress(PeerLost):
             await membership.channels[self._workers[0]].send_tree(start)
         if self._restored:
-            channels = [membership.channels[peer] for peer in self._workers]
-            job = self.job
-            await send_states(
-                self._restored, channels, self._pools, self.samples_done, job.data.is_full_batch, job.cycles_data
-            )
+            await self.send_states(self._restored, self.job.data.is_full_batch, self.job.cycles_data)
             release_freed_memory(self._arena.vector.nbytes)
         self._reports.post_recv()
         while membership.present:
@@ -156,7 +149,8 @@ class PeerCoordinator(Coordinator):
         """Wait for a message or the end of a validation. Raises TrainingError if workers are silent for too long."""
         began = self.transport.trace.now()
         reports = [self._reports] if self._expects_reports else []
-        sources = [*reports, *self._membership.sources(), *self.validation.sources(), *self._heartbeats.channels]
+        statuses = [self._membership.channels[peer].listen() for peer in self._membership.running]
+        sources = [*reports, *statuses, *self.validation.sources(), *self._heartbeats.channels]
         common = self._context.common_stepper or CommonStepper()
         common.run_ahead = self.controller.run_ahead
         try:
@@ -208,8 +202,9 @@ class PeerCoordinator(Coordinator):
             await self._on_full_report(header, is_signalled)
         elif header.kind is Kind.STEP_REPORT:
             self._on_step_report()
-        elif self._needs_weights:
-            self._requester.request()
+        elif self._needs_weights and not self._has_requested_report:
+            self._report_requests.send_header(Header(Kind.FULL_REPORT_REQUEST))
+            self._has_requested_report = True
         self._expects_reports = self._expects_rounds
         if self._expects_reports:
             self._reports.post_recv()
@@ -308,7 +303,7 @@ class PeerCoordinator(Coordinator):
 
     async def _on_full_report(self, header: Header, worker_signalled: bool) -> None:
         """Pass a sync point if one is due, then tell the workers how to go on."""
-        self._requester.on_full_report()
+        self._has_requested_report = False
         if header.flags & Flag.AVERAGE:
             self.validation.model.average = self._full_report.average
         text = self._arena.storage[self._full_report.text_start : header.nbytes]
@@ -393,6 +388,47 @@ class PeerCoordinator(Coordinator):
             return False
         return True
 
+    async def send_states(self, restored: RestoredCheckpoint, is_full_batch: bool, cycles_data: bool) -> None:
+        """Resume the workers from a checkpoint, which another number of workers may have saved.
+
+        Each worker is sent its saved state. A worker without a saved state gets what is replicated on all workers, and
+        the extra state of the first.
+
+        Args:
+            restored: The checkpoint.
+            is_full_batch: Whether a step is a whole epoch. It is divided anew, as `micro_batch` may have changed.
+            cycles_data: Whether the workers cycle through their shards. If their number has changed, each begins its
+                new shard, and the run's epoch goes on.
+        """
+        restored.drop_master_tensors()
+        first = restored.read_worker(1)
+        saved_workers = restored.master.workers
+        is_resized = saved_workers != len(self._workers)
+        ranges = [first.spans, *(restored.read_worker(number).spans for number in range(2, saved_workers + 1))]
+        if is_full_batch or (cycles_data and is_resized):
+            assigned: list[Spans] = []
+        elif not is_resized:
+            assigned = ranges
+        elif len(self._pools) > 1:  # each worker has its own pool, so the epoch starts over
+            assigned = [[[first.epoch, 0, batches]] if batches else [] for batches in self._pools]
+        else:  # for split batches, `SplitPartition` joins these shares again
+            assigned = split_evenly(sorted(span for spans in ranges for span in spans), len(self._workers))
+        spans = assigned if any(assigned) else None  # a whole epoch, as when the saved run ended just before it
+        replicated = {**first.replicated, "clock": self.samples_done}
+        if first.has_own_weights and is_resized:  # each had weights of its own: all start from the mean
+            saved_workers = 0
+        # The first worker comes last: in this process, it would begin to train while the saved state is still held.
+        for number, peer in reversed(list(enumerate(self._workers, 1))):
+            channel = self._membership.channels[peer]
+            has_own = number <= saved_workers
+            preamble = {"own": has_own, "alike": replicated, "epoch": first.epoch, "spans": spans}
+            await channel.send_tree(preamble | {"local": {} if has_own else first.inherited})
+            if has_own and number == 1:
+                await channel.send_tree({**first.tree, "alike": None})
+            elif has_own:
+                await channel.send_tree(restored.read_worker(number).tree)
+        restored.drop_tensors()
+
     # After a worker is lost (see `recovery`).
 
     def _on_worker_lost(self, peer: int, lost: PeerLost) -> None:
@@ -412,7 +448,11 @@ class PeerCoordinator(Coordinator):
         while self._expects_rounds:
             furthest = max(stopped.values(), key=lambda position: position.rounds)
             reported = (position.reported for position in stopped.values())  # reports may still be on their way
-            await self._drain_reports(max(furthest.rounds - 1, *reported))
+            awaited = max(furthest.rounds - 1, *reported)
+            while self._expects_reports and not self._has_round(awaited):
+                if not await self.transport.wait([self._reports], self._failure_detector.deadline()):
+                    self._failure_detector.evict([self._reports.peer])
+                await self._receive_report()
             try:
                 state = await self._fetch_state(furthest.rounds)
                 await self._fast_forward(furthest, state)
@@ -428,18 +468,19 @@ class PeerCoordinator(Coordinator):
         self._share_policy.keep_workers([self._workers.index(peer) for peer in peers])
         shares = list(self._share_policy.shares)
         await self._membership.announce(NewGroup(peers, self._rounds, furthest.epoch, assigned, state, control, shares))
-        self._set_workers(peers)
+
+        self._workers = peers
+        self._has_requested_report = False
+        if peers[0] != self._reports.peer:  # the first worker is lost, so another one reports
+            before = self._arena
+            self._open_reports(self.transport, self.job)
+            self._arena.copy_body(before)
+            self._reports.post_recv()
+            self._report_requests = self.transport.channel(peers[0], tags.FULL_REPORT_REQUESTS, HEADER_BYTES)
 
     def _has_round(self, rounds: int) -> bool:
         """Whether at least `rounds` rounds have been reported."""
         return self._rounds + (self._held_round is not None) >= rounds
-
-    async def _drain_reports(self, rounds: int) -> None:
-        """Process reports until `rounds` rounds have been reported, or the first worker turns out to be lost."""
-        while self._expects_reports and not self._has_round(rounds):
-            if not await self.transport.wait([self._reports], self._failure_detector.deadline()):
-                self._failure_detector.evict([self._reports.peer])
-            await self._receive_report()
 
     async def _fetch_state(self, rounds: int) -> ReplicaState | None:
         """Fetch the state of a worker that has completed `rounds`; None if nobody needs it. Raises PeerLost."""
@@ -473,73 +514,3 @@ class PeerCoordinator(Coordinator):
         finished = position.epoch == self.job.epochs or self.job.is_last_step(counters["version"])
         stop_requested = await self._run_sync_point(finished)
         self._expects_rounds = not (stop_requested or finished)
-
-    def _set_workers(self, workers: list[int]) -> None:
-        """Continue with the workers that are left, and listen to the new first one if the old one is lost."""
-        first_is_lost = workers[0] != self._workers[0]
-        self._workers = workers
-        if first_is_lost:
-            before = self._arena
-            self._open_reports(self.transport, self.job)
-            self._arena.copy_body(before)
-            self._reports.post_recv()
-        self._requester.redirect(workers[0])
-
-
-async def send_states(
-    restored: RestoredCheckpoint,
-    channels: Sequence[BlobChannel],
-    pools: Sequence[int],
-    samples_done: int,
-    is_full_batch: bool = False,
-    cycles_data: bool = False,
-) -> None:
-    """Resume the workers from a checkpoint, which another number of workers may have saved.
-
-    Each worker is sent its saved state. A worker without a saved state gets what is replicated on all workers, and the
-    extra state of the first.
-
-    Args:
-        restored: The checkpoint.
-        channels: The channels to the workers, in order.
-        pools: The batches per epoch: one number for all workers, or one for each.
-        samples_done: Where the run resumes.
-        is_full_batch: Whether a step is a whole epoch. It is divided anew, as `micro_batch` may have changed.
-        cycles_data: Whether the workers cycle through their shards. If their number has changed, each begins its new
-            shard, and the run's epoch goes on.
-    """
-    restored.drop_master_tensors()
-    first = restored.read_worker(1)
-    saved_workers = restored.master.workers
-    ranges = [first.spans, *(restored.read_worker(number).spans for number in range(2, saved_workers + 1))]
-    assigned = None if is_full_batch else _reassign_batches(ranges, first.epoch, len(channels), pools)
-    if cycles_data and saved_workers != len(channels):
-        assigned = None
-    replicated = {**first.replicated, "clock": samples_done}
-    if first.has_own_weights and saved_workers != len(channels):  # each had weights of its own: all start from the mean
-        saved_workers = 0
-    # The first worker comes last: in this process, it would begin to train while the saved state is still held.
-    for number, channel in reversed(list(enumerate(channels, 1))):
-        has_own = number <= saved_workers
-        preamble = {"own": has_own, "alike": replicated, "epoch": first.epoch, "spans": assigned}
-        await channel.send_tree(preamble | {"local": {} if has_own else first.inherited})
-        if has_own and number == 1:
-            await channel.send_tree({**first.tree, "alike": None})
-        elif has_own:
-            await channel.send_tree(restored.read_worker(number).tree)
-    restored.drop_tensors()
-
-
-def _reassign_batches(ranges: list[Spans], epoch: int, workers: int, pools: Sequence[int]) -> list[Spans] | None:
-    """The batches of the epoch that each worker has to compute; None if the saved run ended just before that epoch.
-
-    If the number of workers is unchanged, each keeps its own. Otherwise, what is left is divided equally, and for split
-    batches `SplitPartition` joins it again. If each worker has its own pool, the epoch starts over.
-    """
-    if len(ranges) == workers:
-        assigned = ranges
-    elif len(pools) > 1:
-        assigned = [[[epoch, 0, batches]] if batches else [] for batches in pools]
-    else:
-        assigned = split_evenly(sorted(span for spans in ranges for span in spans), workers)
-    return assigned if any(assigned) else None

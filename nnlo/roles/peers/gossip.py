@@ -99,7 +99,7 @@ class GossipWorker(CyclingWorker):
             self._announce_loads()
             self._mail.flush()
         await super()._train()
-        self._mail.leave()
+        self._mail.flush(leaves=True)
 
     # Batches.
 
@@ -230,20 +230,17 @@ class GossipWorker(CyclingWorker):
             await self._send_state()
         if not finished:
             self._announce_loads()
+        data = self._context.train_data
+        last_pass = self._engine.prefetcher.taken[0] - 1
+        digest = data.digest_order(last_pass) if data.generated_batches else None
+        order = None if digest is None else (last_pass, digest)
         row = self._own_stats.to_row()
-        self._mail.report(RoundReport(row, has_weights, has_state, waits, finished, summary, self._digest_last_pass()))
+        self._mail.report(RoundReport(row, has_weights, has_state, waits, finished, summary, order))
         if self._context.signals.caught:
             self._mail.report_signal()
         if waits:
             return await self._follow_decision()
         return True
-
-    def _digest_last_pass(self) -> tuple[int, int] | None:
-        """The `order` of a `RoundReport`."""
-        data = self._context.train_data
-        last_pass = self._engine.prefetcher.taken[0] - 1
-        digest = data.digest_order(last_pass) if data.generated_batches else None
-        return None if digest is None else (last_pass, digest)
 
     def _is_checkpoint_due(self, closed_before: int) -> bool:
         """Whether rank 0 needs the state at exactly this epoch's end. For other checkpoints, it halts the nodes."""

@@ -19,7 +19,7 @@ from nnlo.data.scheduler import UNBOUNDED
 from nnlo.errors import PeerLost
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Observers
-from nnlo.roles.peers.coordinator import PeerCoordinator, send_states
+from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.node_mail import CoordinatorMail, NodeDecision, RoundReport, weights_bytes
 from nnlo.roles.peers.partition import StaticPartition
 from nnlo.tensors.flat import Arena
@@ -76,7 +76,11 @@ class NodeEvaluator:
         for peer, distance, own in zip(self.arenas, self.distances["distances"], metrics, strict=True):
             nodes[str(peer)] = {"distance": distance, **self.progress[peer], **own}
         vectors = [arena.vector for arena in self.arenas.values()]
-        results = {"nodes": nodes, **self.distances, "consensus_unit": _unit_consensus(vectors)}
+        # The mean distance from the mean after scaling each vector to length 1, as J. Yu et al. do.
+        units = [normalize(vector, dim=0) for vector in vectors]
+        mean = sum(units[1:], start=units[0]) / len(units)
+        unit_consensus = sum(float(torch.dist(unit, mean)) for unit in units) / len(units)
+        results = {"nodes": nodes, **self.distances, "consensus_unit": unit_consensus}
         if self._pairwise:
             results["pairwise"] = [[float(torch.dist(vector, other)) for other in vectors] for vector in vectors]
         return results
@@ -113,9 +117,7 @@ class GossipCoordinator(PeerCoordinator):
         self._numbers = {peer: number for number, peer in enumerate(self._workers)}
         self._node_callbacks = [callback for callback in callbacks.callbacks if isinstance(callback, NodeCallback)]
         val_data = context.val_data
-        make_val_loader = None
-        if val_data:
-            make_val_loader = partial(val_data.make_loader, context.layout.input_dtype)
+        make_val_loader = partial(val_data.make_loader, context.layout.input_dtype) if val_data else None
         for callback in self._node_callbacks:
             callback.nodes = NodeView(job, self._node_models, make_val_loader)
 
@@ -133,17 +135,18 @@ class GossipCoordinator(PeerCoordinator):
         await self.transport.split(None)  # the workers form a group of their own
         decides = self._may_decide or self._stop_request.stop_training
         start = {**self._model_parts(), "control": vars(self.controller.control), "decides": decides}
-        channels = [membership.channels[peer] for peer in self._workers]
-        for channel in channels:
-            await channel.send_tree(start)
+        for peer in self._workers:
+            await membership.channels[peer].send_tree(start)
         if self._restored:
-            await send_states(self._restored, channels, self._pools, self.samples_done, cycles_data=True)
+            await self.send_states(self._restored, is_full_batch=False, cycles_data=True)
         while membership.present:
             await self._receive_mail()
             self._mail.send_orders()
             while report := self._mail.peek_round():
                 await self._follow_round(report)
-            if self._needs_decision():
+            # All nodes have to come to the same round to stop, for a new graph, or for a checkpoint.
+            stops = self._is_stopping or self.stops_at_once or self.failure is not None
+            if stops or self._has_lost_nodes or self.checkpointer.is_due(False, self._is_signalled):
                 self._mail.request_halt()
             self._mail.send_orders()
 
@@ -166,11 +169,6 @@ class GossipCoordinator(PeerCoordinator):
                     await self._receive_status(peer)
             except PeerLost as lost:
                 self._on_worker_lost(peer, lost)
-
-    def _needs_decision(self) -> bool:
-        """Whether all nodes have to come to the same round soon: to stop, for a checkpoint, or for a new graph."""
-        stops = self._is_stopping or self.stops_at_once or self.failure is not None
-        return stops or self._has_lost_nodes or self.checkpointer.is_due(False, self._is_signalled)
 
     @property
     def _has_lost_nodes(self) -> bool:
@@ -228,18 +226,31 @@ class GossipCoordinator(PeerCoordinator):
         while pending := [peer for peer, channel in channels.items() if not channel.ready]:
             if not await self.transport.wait([channels[peer] for peer in pending], self._failure_detector.deadline()):
                 self._failure_detector.evict(pending)
+        layout = self._context.layout
         arenas = {}
         for peer, channel in channels.items():
             try:
                 channel.recv_header()
-                arenas[peer] = Arena(self._layout, 0, channel.incoming[: Arena.nbytes(self._layout, 0)])
+                arenas[peer] = Arena(layout, 0, channel.incoming[: Arena.nbytes(layout, 0)])
             except PeerLost as lost:
                 self._on_worker_lost(peer, lost)
         return arenas
 
     async def _run_sync_point(self, finished: bool) -> bool:
-        self._update_totals()
-        self._nodes.progress = {peer: self._node_progress(peer) for peer in self._nodes.arenas}
+        """First note each node's `forward_passes` in samples, `own_epochs` if known, and `bytes` sent and received."""
+        for entry in self._history["epochs"][self._totalled_epochs :]:  # after a restore, all epochs are new
+            for rank, counts in entry["ranks"].items():
+                self._totals[rank].update({name: counts.get(name, 0) for name in _PROGRESS_COUNTS})
+        self._totalled_epochs = len(self._history["epochs"])
+        progress = {}
+        for peer in self._nodes.arenas:
+            totals = self._totals[str(peer)]
+            current = self.recorder.worker_totals(peer)
+            samples, updates, refused, up, down = (totals[name] + current[name] for name in _PROGRESS_COUNTS)
+            batches = (updates + refused) * self.plan.sync_every
+            epochs = {"own_epochs": batches / self._own_batches[peer]} if peer in self._own_batches else {}
+            progress[peer] = {"forward_passes": samples, **epochs, "bytes": up + down}
+        self._nodes.progress = progress
         return await super()._run_sync_point(finished)
 
     async def _decide(self) -> None:
@@ -261,27 +272,6 @@ class GossipCoordinator(PeerCoordinator):
         if preempting:
             await self.preempt()
 
-    # What is recorded of each node.
-
-    def _update_totals(self) -> None:
-        """Add the history's new epochs to the totals of each node; after a restore, all of them are new."""
-        for entry in self._history["epochs"][self._totalled_epochs :]:
-            for rank, counts in entry["ranks"].items():
-                self._totals[rank].update({name: counts.get(name, 0) for name in _PROGRESS_COUNTS})
-        self._totalled_epochs = len(self._history["epochs"])
-
-    def _node_progress(self, peer: int) -> dict[str, float]:
-        """How far a node has come: `forward_passes` in samples, `bytes` sent and received, `own_epochs` of its data.
-
-        The last is left out if the size of the node's data is unknown.
-        """
-        totals = self._totals[str(peer)]
-        current = self.recorder.worker_totals(peer)
-        samples, updates, refused, up, down = (totals[name] + current[name] for name in _PROGRESS_COUNTS)
-        batches = (updates + refused) * self.plan.sync_every
-        epochs = {"own_epochs": batches / self._own_batches[peer]} if peer in self._own_batches else {}
-        return {"forward_passes": samples, **epochs, "bytes": up + down}
-
 
 def _count_own_batches(pools: Sequence[int], peers: Sequence[int]) -> dict[int, int]:
     """The number of batches in each node's own data; empty if it is unknown, as with a user's generator."""
@@ -290,10 +280,3 @@ def _count_own_batches(pools: Sequence[int], peers: Sequence[int]) -> dict[int, 
         first, stop = StaticPartition(pools, index, len(peers)).own_share(0)
         counts[peer] = stop - first
     return counts if max(counts.values()) < UNBOUNDED else {}
-
-
-def _unit_consensus(vectors: Sequence[Tensor]) -> float:
-    """The mean distance of the vectors from their mean, after scaling each to length 1, as J. Yu et al. do."""
-    units = [normalize(vector, dim=0) for vector in vectors]
-    mean = sum(units[1:], start=units[0]) / len(units)
-    return sum(float(torch.dist(unit, mean)) for unit in units) / len(units)

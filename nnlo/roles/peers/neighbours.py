@@ -146,6 +146,7 @@ class NeighbourExchange(Exchange):
         self._statistics_start = align_up(nbytes) if init.layout.norms else nbytes
         message_bytes = self._statistics_start + init.layout.summand_bytes
         self._channels = NeighbourChannels(transport, tags.NEIGHBOURS, message_bytes, lost)
+        self._opened = [self._channels]
         self._payload = self._channels.outgoing[:nbytes]
         self._received: list[Tensor | None] = []  # the messages of the round, in the order of `_row`
         self._encoded = staging.mirror(self._payload) if self._compressor else update
@@ -172,9 +173,7 @@ class NeighbourExchange(Exchange):
     def begin_round(self, nodes: Sequence[int], number: int, mixing_of: Callable[[int], Mixing]) -> None:
         """Begin round `number` on its graph among `nodes`, and post the receives for the neighbours' updates."""
         node = nodes.index(self._id)
-        before = None
-        if self._algorithm.keeps_estimates and number:
-            before = mixing_of(number - 1)
+        before = mixing_of(number - 1) if self._algorithm.keeps_estimates and number else None
         mixing = mixing_of(number)
         sources = [nodes[other] for other in mixing.in_neighbours(node)]
         receivers = mixing.out_neighbours(node)
@@ -190,16 +189,14 @@ class NeighbourExchange(Exchange):
         self._reweighing = [nodes[other] for other in receivers if before.rows[other] != mixing.rows[other]]
         if self._estimate_channels is None and (self._reweighs or self._reweighing):
             self._estimate_channels = self._open_estimates()
+            self._opened.append(self._estimate_channels)
         if channels := self._estimate_channels:
             channels.expect(sources if self._reweighs else (), number)
             self.bytes_up += len(channels.outgoing) * len(self._reweighing)
             self.bytes_down += len(channels.outgoing) * len(sources) * self._reweighs
 
     def unsent(self) -> list[Waitable]:
-        sends = self._channels.unsent()
-        if self._estimate_channels:
-            sends += self._estimate_channels.unsent()
-        return sends
+        return [send for channels in self._opened for send in channels.unsent()]
 
     def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
         """Write the update to the message; returns whether it is finite.
@@ -207,7 +204,13 @@ class NeighbourExchange(Exchange):
         If it is not, a codec encodes zeros instead, since the neighbours wait for a message.
         """
         if not vector.is_cpu:
-            return self._submit_from_device(vector, buffers)
+            flag = flag_finite(vector, buffers)
+            if self._compressor:
+                self._compressor.encode_if(flag, vector.masked_fill_(~flag, 0), self._encoded)
+            host_flag = HostFlag(self._staging, flag)
+            payload = self._encoded if self._compressor else vector
+            self._staging.download((self._payload, payload.view(torch.uint8)))
+            return bool(host_flag)
         is_finite = super().submit(vector, buffers, samples)
         if self._compressor:
             if not is_finite:
@@ -216,15 +219,6 @@ class NeighbourExchange(Exchange):
         else:
             self._payload.view(self._dtype).copy_(vector)
         return is_finite
-
-    def _submit_from_device(self, vector: Tensor, buffers: Tensor) -> bool:
-        flag = flag_finite(vector, buffers)
-        if self._compressor:
-            self._compressor.encode_if(flag, vector.masked_fill_(~flag, 0), self._encoded)
-        is_finite = HostFlag(self._staging, flag)
-        payload = self._encoded if self._compressor else vector
-        self._staging.download((self._payload, payload.view(torch.uint8)))
-        return bool(is_finite)
 
     def attach_estimate(self, state: State) -> None:
         """Add the estimate in the algorithm's `state` to the next `submit`, if this node or a neighbour needs it."""
@@ -256,10 +250,7 @@ class NeighbourExchange(Exchange):
             channels.send(self._reweighing)
 
     def pending(self) -> list[Waitable]:
-        sources = self._channels.pending()
-        if self._estimate_channels:
-            sources += self._estimate_channels.pending()
-        return sources
+        return [source for channels in self._opened for source in channels.pending()]
 
     def collect(self, vector: Tensor) -> tuple[Sequence[Value], Sequence[Value]]:
         """Take the messages of the round; `vector` is what this node has submitted.

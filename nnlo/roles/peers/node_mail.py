@@ -143,12 +143,8 @@ class NodeMail:
             self._has_reported_signal = True
             self.flush(signalled=True)
 
-    def leave(self) -> None:
-        """Send rank 0 this node's last message."""
-        self.flush(leaves=True)
-
     def flush(self, **more: int) -> None:
-        """Send the buffered loads and reports to rank 0, with the further fields in `more`."""
+        """Send the buffered loads and reports to rank 0, with the fields in `more`; the last message `leaves`."""
         self._channel.post(json.dumps({"loads": self._loads, "reports": self._reports, **more}).encode())
         if self._reports:
             self._flushed_at = self._transport.clock()

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
-from nnlo.comm.base import Transport, Waitable
+from nnlo.comm.base import Transport
 from nnlo.comm.messages import Kind
 from nnlo.errors import ProtocolError
 from nnlo.roles.peers.partition import Spans
@@ -100,10 +100,6 @@ class Membership:
     def running(self) -> list[int]:
         """The workers that are present and have not stopped."""
         return [peer for peer in self.present if peer not in self.stopped]
-
-    def sources(self) -> list[Waitable]:
-        """What becomes ready when a running worker has sent something or is lost."""
-        return [self.channels[peer].listen() for peer in self.running]
 
     async def receive_status(self, peer: int) -> bool:
         """Receive a worker's notice that it has stopped or is done.

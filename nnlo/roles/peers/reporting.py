@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from nnlo.comm import tags
-from nnlo.comm.base import Channel, CollectiveTransport, SendRequest, Transport
+from nnlo.comm.base import CollectiveTransport, SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.roles.compute.reducers import wait_for
 from nnlo.roles.context import IdleWait
@@ -113,27 +113,3 @@ async def broadcast_decision(workers: CollectiveTransport, decision: Decision | 
     bits = torch.tensor([packed], dtype=torch.uint8, device="cpu")
     await wait(workers, [workers.broadcast(bits, 0)])
     return Decision(keep_training=bool(bits & 1), send_state=bool(bits & 2), has_control=bool(bits & 4))
-
-
-class FullReportRequester:
-    """Lets rank 0 ask the first worker for a full report after the next round, to save a checkpoint or to stop."""
-
-    def __init__(self, transport: Transport, first_worker: int) -> None:
-        self._transport = transport
-        self._channel: Channel = transport.channel(first_worker, tags.FULL_REPORT_REQUESTS, HEADER_BYTES)
-        self._requested = False
-
-    def redirect(self, first_worker: int) -> None:
-        """Send further requests to `first_worker`, which may be new after a loss."""
-        self._requested = False
-        if self._channel.peer != first_worker:
-            self._channel = self._transport.channel(first_worker, tags.FULL_REPORT_REQUESTS, HEADER_BYTES)
-
-    def request(self) -> None:
-        """Send a request, unless one is still open."""
-        if not self._requested:
-            self._channel.send_header(Header(Kind.FULL_REPORT_REQUEST))
-            self._requested = True
-
-    def on_full_report(self) -> None:
-        self._requested = False

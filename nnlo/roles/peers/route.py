@@ -44,11 +44,7 @@ async def choose_route(
         return plain, replace(context.plan, route="through the host and MPI")
     kind = min(kinds)
     backend = default_backend(kind)
-    obstacle: str | None
-    if len(kinds) > 1:
-        obstacle = "their devices are of several types"
-    else:
-        obstacle = _find_job_obstacle(world, transport, job)
+    obstacle = "their devices are of several types" if len(kinds) > 1 else _find_job_obstacle(world, transport, job)
     if obstacle is None and backend is None:
         obstacle = f"torch.distributed has no backend for {kind}"
     if obstacle is None and job.kind.is_loop:

@@ -131,11 +131,10 @@ class BucketedCast(Reducer):
         queue.may_start = self._may_start
 
     def _may_start(self) -> bool:
-        if self._source and self._source.get_weight:
+        assert self._source is not None
+        if self._source.get_weight:
             self.weight = self._source.get_weight() or 0
-        if not self.weight > 0:  # the gradient of a mean over nothing is replaced after the pass
-            return False
-        return self._source is None or self._source.may_start()
+        return self.weight > 0 and self._source.may_start()  # the gradient of a mean over nothing is replaced later
 
     def _is_done(self) -> bool:
         return (self._means is None or self._means.advance()) and self._link.is_done()

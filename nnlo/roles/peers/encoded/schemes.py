@@ -195,19 +195,17 @@ class SlicedMerge(_Sliced):
         merged = algorithm.merged_memory(self._state)
         own = self._result_codec.split(merged)[self._rank]
         algorithm.merge_slice(_decode_updates(self._slice_codec, self._slices, self._decoded, samples, version), own)
-        skipped = await self._sum_over_earlier(algorithm.count_draws(own)) if algorithm.draws_in_merge else 0
+        skipped = 0  # the random draws of the workers before this one
+        if algorithm.draws_in_merge:
+            own_draws = torch.tensor([algorithm.count_draws(own)], device="cpu")
+            draws = torch.zeros(self._size, 1, dtype=torch.int64, device="cpu")
+            await wait_for(self.link.transport, self.link.transport.all_gather(own_draws, draws))
+            skipped = int(draws[: self._rank].sum())
         algorithm.finish_slice(own, skipped, self._state)
         self._slice_codec.encode(own, self._own_result, {})
         self.link.all_gather_in_place(self._results)
         await self.link.complete()
         return self.decode_results(merged)
-
-    async def _sum_over_earlier(self, count: int) -> int:
-        """The sum of `count` over the workers before this one."""
-        transport = self.link.transport
-        counts = torch.zeros(self._size, 1, dtype=torch.int64, device="cpu")
-        await wait_for(transport, transport.all_gather(torch.tensor([count], device="cpu"), counts))
-        return int(counts[: self._rank].sum())
 
 
 def choose_mean(link: DeviceLink, codec: Codec[Any], feedback: bool, seed: int) -> Scheme:
