@@ -126,18 +126,14 @@ class BatchGroup:
         elif self._norms:
             self.norms_sum = self._norms.make_summand()
             await self.add_up(self.norms_sum if own_samples else self.norms_sum.zero_())
-        if self._cut and not all(samples) and self._arena.counters.numel():
-            await self._share_counters(samples)
-        return True
-
-    async def _share_counters(self, samples: list[int]) -> None:
-        """Copy the integer buffers of a rank that has run the model to the ranks whose part was empty."""
         counters = self._arena.counters
-        shared = counters.to("cpu", copy=True)
-        root = next(rank for rank, count in enumerate(samples) if count)
-        await self.ranks.wait([self.ranks.broadcast(shared, root)])
-        if not samples[self.ranks.rank]:
-            self._engine.flat.write_counters(counters.copy_(shared))
+        if self._cut and not all(samples) and counters.numel():  # ranks with empty parts get them from another
+            shared = counters.to("cpu", copy=True)
+            root = next(rank for rank, count in enumerate(samples) if count)
+            await self.ranks.wait([self.ranks.broadcast(shared, root)])
+            if not own_samples:
+                self._engine.flat.write_counters(counters.copy_(shared))
+        return True
 
     async def average(self, gradient: Tensor, weights: Sequence[Any], version: int = 0) -> Tensor:
         """After `combine_buffers`, return the mean of the submitted gradients. `version` counts the steps so far."""

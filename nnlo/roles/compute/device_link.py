@@ -57,6 +57,7 @@ class DeviceLink(ABC):
         self.transport = transport
         self.staging = staging
         self.background = transport.background
+        self._requests: list[Waitable] = []
 
     def alloc(self, nbytes: int) -> Tensor:
         """Memory for collectives: zeroed uint8 of shape (nbytes,) on the device."""
@@ -74,13 +75,15 @@ class DeviceLink(ABC):
     def all_to_all(self, outgoing: Tensor, incoming: Tensor) -> None:
         """Send row j of `outgoing` to rank j, and receive row i of `incoming` from rank i; shapes (size, n)."""
 
-    @abstractmethod
     def is_done(self) -> bool:
         """Before `start`, begin the collectives that can be begun; returns whether all so far are complete."""
+        return all(request.ready for request in self._requests)
 
-    @abstractmethod
     def start(self) -> list[Waitable]:
         """Finish all downloads of `staging`, with the exchange's one blocking call; returns what to wait for."""
+        self.staging.finish_downloads()
+        requests, self._requests = self._requests, []
+        return requests
 
     def finish(self) -> None:  # noqa: B027
         """End the exchange: kernels that are queued after this call see its results."""
@@ -106,7 +109,6 @@ class DirectLink(DeviceLink):
     ) -> None:
         super().__init__(transport, staging)
         self._group = group
-        self._requests: list[Waitable] = []
         if isinstance(group, TorchGroup):  # which has threads of its own
             self.background = BackgroundProgress()
 
@@ -123,15 +125,6 @@ class DirectLink(DeviceLink):
 
     def all_to_all(self, outgoing: Tensor, incoming: Tensor) -> None:
         self._requests.append(self._group.all_to_all(outgoing, incoming))
-
-    def is_done(self) -> bool:
-        return all(request.ready for request in self._requests)
-
-    def start(self) -> list[Waitable]:
-        self.staging.finish_downloads()
-        requests = self._requests
-        self._requests = []
-        return requests
 
 
 class CpuLink(DirectLink):
@@ -154,7 +147,6 @@ class HostLink(DeviceLink):
     def __init__(self, transport: CollectiveTransport, staging: Staging) -> None:
         super().__init__(transport, staging)
         self._waiting = deque[tuple[int, Callable[[], Waitable]]]()  # each with the number of its last download
-        self._requests: list[Waitable] = []
         self._overlaps = False  # whether this exchange has begun during a backward pass
         self._uploads: list[tuple[Tensor, Tensor]] = []
         self._memory: dict[tuple[int, int], Tensor] = {}
@@ -198,7 +190,7 @@ class HostLink(DeviceLink):
         use_device(self.staging.device)  # each thread has its own, and CUDA would make a context on the first GPU
         self._overlaps |= bool(self._waiting)
         self._begin_collectives(self.staging.collect_downloads())
-        return not self._waiting and all(request.ready for request in self._requests)
+        return not self._waiting and super().is_done()
 
     def _begin_collectives(self, finished_downloads: int) -> None:
         while self._waiting and self._waiting[0][0] <= finished_downloads:
@@ -213,8 +205,7 @@ class HostLink(DeviceLink):
             self._overlaps = False
         self.staging.finish_downloads()
         self._begin_collectives(self.staging.started_downloads)
-        requests = self._requests
-        self._requests = []
+        requests, self._requests = self._requests, []
         return requests
 
     def finish(self) -> None:

@@ -116,30 +116,22 @@ class DeviceMean(AllReduceMean):
 class BucketedDeviceMean(DeviceMean):
     """The mean by samples of a gradient on a device, whose buckets leave during the backward pass."""
 
+    _early_buckets: Buckets
+
     def __init__(
         self, link: DeviceLink, layout: Layout, buffers: BufferSum, source: BucketSource, checks: bool = True
     ) -> None:
         super().__init__(link, layout, buffers, checks)
         add = partial(self.add_part, buffers=buffers.own)
-        self._buckets = Buckets(source, link, add, is_finite=lambda _: True)  # `add_part` checks on the device
-
-    @property
-    def has_early_sums(self) -> bool:
-        return self._buckets.has_started
-
-    def before_batch(self, samples: int) -> None:
-        self._buckets.begin(samples)
+        self._early_buckets = Buckets(source, link, add, is_finite=lambda _: True)  # `add_part` checks on the device
 
     def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
-        self._buckets.finish(samples)
+        self._early_buckets.finish(samples)
         return self._start_sums(has_update=True)
 
     def submit_empty(self, vector: Tensor) -> None:
-        self._buckets.finish(0)
+        self._early_buckets.finish(0)
         self._start_sums(has_update=False)
-
-    def close(self) -> None:
-        self._buckets.close()
 
 
 class CompressedDeviceMean(CompressedAllReduce):

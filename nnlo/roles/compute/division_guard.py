@@ -226,33 +226,28 @@ class DivisionGuard:
         if plan is Plan.DIFFERENT or (plan is Plan.BY_DIVISORS and comparison.is_ambiguous):
             self._calls.sequel = Sequel.WHOLE
             self._give_up_part(_DIFFERENT)
-        elif plan is not Plan.KEEP:
-            shares = self._find_shares(own, comparison) if plan is Plan.BY_DIVISORS else None
+        shares = None
+        if plan is Plan.BY_DIVISORS and self._calls.sequel is Sequel.SUM:
+            assert self._started is not None and self._torch_group is not None
+            summands = make_summands(self._started[1], len(comparison.terms), self._device)
+            sums = summands.clone()
+            self._torch_group.all_reduce(sums).wait()  # the device does, and the host goes on
+            shares = find_shares(summands, sums, comparison.share(own, "samples"))
+        elif plan is Plan.BY_DIVISORS:
+            shares = comparison.find_shares(own)
+        if plan is not Plan.KEEP:
             summed = self._loss.step.summed_numbers
             self._weigh = partial(weigh_result, own=own, comparison=comparison, shares=shares, summed=summed)
-
-    def _find_shares(self, own: LossSummary, comparison: PartLosses) -> Tensor:
-        if self._calls.sequel is not Sequel.SUM:
-            return comparison.find_shares(own)
-        assert self._started is not None and self._torch_group is not None
-        summands = make_summands(self._started[1], len(comparison.terms), self._device)
-        sums = summands.clone()
-        self._torch_group.all_reduce(sums).wait()  # the device does, and the host goes on
-        return find_shares(summands, sums, comparison.share(own, "samples"))
 
     def _give_up_part(self, reason: str) -> NoReturn:
         self._started = None
         if self._calls.sequel is Sequel.WHOLE:
-            self._count_whole(reason)
+            self._whole_steps += 1
+            is_frequent = self._whole_steps >= max(_WARNED_BATCHES, _WARNED_SHARE * self._steps)
+            if is_frequent and not self._has_warned and self._is_first:
+                LOG.warning("%d of %d batches were computed whole, since %s", self._whole_steps, self._steps, reason)
+            self._has_warned |= is_frequent
         raise PartGivenUp
-
-    def _count_whole(self, reason: str) -> None:
-        self._whole_steps += 1
-        if self._has_warned or self._whole_steps < max(_WARNED_BATCHES, _WARNED_SHARE * self._steps):
-            return
-        self._has_warned = True
-        if self._is_first:
-            LOG.warning("%d of %d batches were computed whole, since %s", self._whole_steps, self._steps, reason)
 
     async def try_form(self, find_fault: Callable[[Batch, FormKeys], str]) -> None:
         """After `Sequel.TRY`, try the form if it is new to this worker. If the sequel stays, repeat the step."""

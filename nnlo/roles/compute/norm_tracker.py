@@ -5,7 +5,6 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from nnlo.adapter import NormLayer
 from nnlo.model.inspect.state import read_version
 from nnlo.model.running_statistics import BatchEffect, RunningStatistics, Statistics, find_norms
 from nnlo.tensors.flat import FlatModel, count_elements
@@ -107,18 +106,16 @@ class NormTracker:
     def _read_settings(self, writes: list[int]) -> Tensor:
         """The `settings` of `RunningStatistics.find_effect`."""
         momenta = [layer.read_momentum() for layer in self._layers]
+        runs: list[float] = []  # how often a layer has run, if its statistics have changed and it has counted no batch
+        for layer, before, after in zip(self._layers, self._writes, writes, strict=True):
+            count = 1 if self._has_micro_batches else max(1, after - before)
+            runs.append(0 if layer.is_frozen() else count)  # the user's code has set those of a frozen layer
         rows: list[list[float]] = [
             [1.0 if momentum is None else 1 - float(momentum) for momentum in momenta],
             [momentum is None for momentum in momenta],
-            [self._count_runs(*each) for each in zip(self._layers, self._writes, writes, strict=True)],
+            runs,
         ]
         if self._settings is None or self._settings[0] != rows:
             settings = torch.tensor(rows, dtype=self._statistics.dtype, device="cpu")
             self._settings = (rows, settings.to(self._device, non_blocking=True))
         return self._settings[1]
-
-    def _count_runs(self, layer: NormLayer, writes_before: int, writes: int) -> int:
-        """How often a layer has run, if its statistics have changed and it has counted no batch."""
-        if layer.is_frozen():  # so the user's code has set them
-            return 0
-        return 1 if self._has_micro_batches else max(1, writes - writes_before)

@@ -47,14 +47,18 @@ class Exchange:
     started: Sequence[Waitable] = ()
     #: Whether this rank has put inf or nan into a sum that is under way, so that the round is lost for all.
     poisoned_sum = False
+    #: Exists if parts of the gradient are summed during the backward pass.
+    _early_buckets: Buckets | None = None
 
     @property
     def has_early_sums(self) -> bool:
         """Before `submit`, whether buckets of this rank's gradient have left already."""
-        return False
+        return self._early_buckets is not None and self._early_buckets.has_started
 
     def before_batch(self, samples: int) -> None:
         """Called before the gradient of a batch is computed; with 0 before an idle rank follows the others' calls."""
+        if self._early_buckets:
+            self._early_buckets.begin(samples)
 
     def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
         """Hand in this rank's update.
@@ -103,6 +107,8 @@ class Exchange:
 
     def close(self) -> None:
         """Remove any hooks from the module."""
+        if self._early_buckets:
+            self._early_buckets.close()
 
     def state_dict(self) -> tuple[dict[str, Any], dict[str, Any]]:
         """The state that lasts from one round to the next: this rank's own, and what is replicated on all ranks."""
@@ -223,31 +229,23 @@ class FusedStatsMean(AllReduceMean):
 class BucketedAllReduce(AllReduceMean):
     """The mean by samples of a gradient whose buckets are reduced while the backward pass is still running."""
 
+    _early_buckets: Buckets
+
     def __init__(self, link: DeviceLink, layout: Layout, source: BucketSource) -> None:
         super().__init__(link.transport, layout)
         self._link = link
-        self._buckets = Buckets(source, link, link.all_reduce)
-
-    @property
-    def has_early_sums(self) -> bool:
-        return self._buckets.has_started
-
-    def before_batch(self, samples: int) -> None:
-        self._buckets.begin(samples)
+        self._early_buckets = Buckets(source, link, link.all_reduce)
 
     def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
-        is_finite = self._buckets.finish(samples)
+        is_finite = self._early_buckets.finish(samples)
         self.started = self._link.start()
-        self.poisoned_sum = self._buckets.poisoned_sum
+        self.poisoned_sum = self._early_buckets.poisoned_sum
         return is_finite
 
     def submit_empty(self, vector: Tensor) -> None:
-        self._buckets.finish(0)
+        self._early_buckets.finish(0)
         self.started = self._link.start()
         self.poisoned_sum = False
-
-    def close(self) -> None:
-        self._buckets.close()
 
 
 class CompressedAllReduce(Reducer):

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import CollectiveTransport, Waitable
+from nnlo.comm.base import CollectiveTransport, Condition, Waitable
 from nnlo.model.global_batch.terms.shares import ANY_DIGEST
 from nnlo.roles.compute.step_calls import StepCalls
 from nnlo.tensors.ops import write_weighted_mean
@@ -108,10 +108,8 @@ class StatsAllGather:
         return [RoundStats.from_row(row) for row in self.table.tolist()]
 
 
-class _Done(Waitable):
-    """An exchange that needs no wait."""
-
-    ready = True
+#: An exchange that needs no wait.
+_DONE = Condition(lambda: True)
 
 
 class LoneStats(StatsAllGather):
@@ -119,7 +117,7 @@ class LoneStats(StatsAllGather):
 
     def start(self, stats: RoundStats) -> Waitable:
         self._own = stats
-        return _Done()
+        return _DONE
 
     def result(self) -> list[RoundStats]:
         return [self._own]
@@ -162,16 +160,12 @@ class StatsWithBuffers(StatsAllGather):
         super().__init__(transport, sums)
         self._buffers = buffers
         self._message = torch.zeros(self.table.numel() + buffers.numel(), dtype=torch.float64, device="cpu")
-        self._rows = self._message[: self.table.numel()].view_as(self.table)
+        self.table = self._message[: self.table.numel()].view_as(self.table)
         self.buffer_sum = self._message[self.table.numel() :]
 
     def start(self, stats: RoundStats) -> Waitable:
         self._message.zero_()
-        self._rows.numpy()[self._transport.rank] = stats.to_row()
+        self.table.numpy()[self._transport.rank] = stats.to_row()
         if stats.samples:
             self.buffer_sum.add_(self._buffers, alpha=stats.samples)
         return self._transport.all_reduce(self._message)
-
-    def result(self) -> list[RoundStats]:
-        self.table.copy_(self._rows)
-        return super().result()

@@ -57,7 +57,9 @@ class StepThread:
             try:
                 self._to_thread.put(_Outcome(await message()))
             except BaseException:
-                self._abandon()
+                self._to_thread.put(_Outcome(error=_Abandoned()))
+                while not isinstance(self._to_role.get(), _Outcome):  # the thread may wait again as it unwinds
+                    self._to_thread.put(_Outcome(error=_Abandoned()))
                 raise
         result: T = message.unwrap()
         return result
@@ -67,11 +69,6 @@ class StepThread:
         self._to_role.put(operation)
         result: T = self._to_thread.get().unwrap()
         return result
-
-    def _abandon(self) -> None:
-        self._to_thread.put(_Outcome(error=_Abandoned()))
-        while not isinstance(self._to_role.get(), _Outcome):
-            self._to_thread.put(_Outcome(error=_Abandoned()))
 
 
 def _serve(to_thread: SimpleQueue[Any], to_role: SimpleQueue[Any], threads: int, device: torch.device | str) -> None:
