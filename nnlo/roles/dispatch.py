@@ -17,7 +17,7 @@ from nnlo.roles.peers.gossip import GossipWorker
 from nnlo.roles.peers.gossip_coordinator import GossipCoordinator
 from nnlo.roles.peers.in_step import ClosureWorker, ManualWorker, WholeManualWorker
 from nnlo.roles.peers.worker import PeerWorker
-from nnlo.roles.plan import Backend, ExchangePlan, Order, StepKind
+from nnlo.roles.plan import Backend, ExchangePlan, StepKind
 from nnlo.roles.server.aggregator import Aggregator
 from nnlo.roles.server.device_worker import DeviceStoreWorker
 from nnlo.roles.server.master import Master
@@ -112,7 +112,7 @@ def _peer_worker_class(job: JobPlan, plan: ExchangePlan) -> type[PeerWorker]:
 def _server_worker_class(context: RankContext) -> type[Worker]:
     plan = context.plan
     if plan.backend is Backend.MESSAGES:
-        return PipelinedWorker if plan.order is Order.PIPELINED else Worker
+        return PipelinedWorker if plan.is_pipelined else Worker
     if context.device.type != "cpu":
         return DeviceStoreWorker
     return SyncSharedMemoryWorker if plan.is_synchronous else AsyncSharedMemoryWorker

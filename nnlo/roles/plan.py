@@ -10,38 +10,6 @@ from nnlo.algos import Algorithm, CollectiveAlgorithm, GossipAlgorithm, Pattern,
 from nnlo.errors import OptionsError
 
 
-class Participation(Enum):
-    """Whose updates make up a step."""
-
-    #: Each update is a step of its own.
-    ASYNCHRONOUS = "asynchronous"
-    #: A step waits for all workers that have batches.
-    SYNCHRONOUS = "synchronous"
-    #: A step waits for all workers, even those without a batch.
-    LOCKSTEP = "lockstep"
-
-
-class Order(Enum):
-    """When a worker pushes its update to the parameter server, and when it pulls the reply."""
-
-    PUSH_PULL = "push-pull"
-    #: The update depends on the centre weights, and gets no reply.
-    PULL_PUSH = "pull-push"
-    #: The next update is computed while the last one is in flight.
-    PIPELINED = "pipelined"
-
-
-class ReplyContent(Enum):
-    """What the parameter server sends back."""
-
-    WEIGHTS = "weights"
-    WEIGHTS_BEFORE_STEP = "weights before the step"
-    #: The compressed difference between the centre weights and those that the worker holds.
-    DELTA = "change of the weights"
-    #: The result of `merge`, which is sent before the step is taken.
-    MERGED_UPDATE = "merged update"
-
-
 class Backend(Enum):
     """How an update reaches the centre weights."""
 
@@ -69,14 +37,19 @@ class ExchangePlan:
 
     Attributes:
         pattern: Who exchanges with whom.
-        participation: Whose updates make up a step.
         sync_every: The most batches behind one update.
         gradient_is_update: The backward pass writes straight into the memory that is sent.
         sends_gradient: The learning rate is applied after the exchange.
         error_feedback: What a codec drops is added to the next update.
         reports_decoded: `Algorithm.sent` is called with each compressed update as its receiver decodes it.
-        order: The order of push and pull. This and the following are for the parameter server.
-        reply: What a reply holds.
+        is_synchronous: A step waits for all workers that have batches. Otherwise each update is a step of its own.
+        is_lockstep: A step waits even for workers without a batch.
+        pulls_first: The update depends on the centre weights, and gets no reply. This and the following are for the
+            parameter server.
+        is_pipelined: The next update is computed while the last one is in flight.
+        replies_before_step: A reply holds the weights from before the step, not from after it.
+        replies_delta: A reply holds the compressed difference between the centre weights and the worker's.
+        replies_merged: A reply holds the result of `merge`, and is sent before the step is taken.
         backend: How an update reaches the centre weights.
         backup_workers: The number of updates that a synchronous step does not wait for.
         idles_at_sync_points: `Flag.EXHAUSTED` says that a worker waits for a sync point, as under a custom loop.
@@ -98,15 +71,19 @@ class ExchangePlan:
     """
 
     pattern: Pattern
-    participation: Participation
     sync_every: int
     gradient_is_update: bool
     sends_gradient: bool
     error_feedback: bool
     reports_decoded: bool
+    is_synchronous: bool = True
+    is_lockstep: bool = True
 
-    order: Order = Order.PUSH_PULL
-    reply: ReplyContent = ReplyContent.WEIGHTS
+    pulls_first: bool = False
+    is_pipelined: bool = False
+    replies_before_step: bool = False
+    replies_delta: bool = False
+    replies_merged: bool = False
     backend: Backend = Backend.MESSAGES
     backup_workers: int = 0
     idles_at_sync_points: bool = False
@@ -145,7 +122,6 @@ class ExchangePlan:
         plan = cls(
             pattern=algorithm.pattern,
             step=step,
-            participation=Participation.LOCKSTEP,
             sync_every=algorithm.sync_every,
             gradient_is_update=algorithm.gradient_is_update,
             sends_gradient=algorithm.sends_gradient,
@@ -171,26 +147,6 @@ class ExchangePlan:
     # The predicates are cached, since roles ask them for every update.
 
     @cached_property
-    def is_synchronous(self) -> bool:
-        return self.participation is not Participation.ASYNCHRONOUS
-
-    @cached_property
-    def is_lockstep(self) -> bool:
-        return self.participation is Participation.LOCKSTEP
-
-    @cached_property
-    def pulls_first(self) -> bool:
-        return self.order is Order.PULL_PUSH
-
-    @cached_property
-    def replies_before_step(self) -> bool:
-        return self.reply is ReplyContent.WEIGHTS_BEFORE_STEP
-
-    @cached_property
-    def replies_delta(self) -> bool:
-        return self.reply is ReplyContent.DELTA
-
-    @cached_property
     def is_in_place(self) -> bool:
         return self.backend is Backend.IN_PLACE
 
@@ -202,7 +158,7 @@ class ExchangePlan:
     @cached_property
     def refreshes_idle_workers(self) -> bool:
         """Whether a worker that had to wait for batches gets the centre weights as they are by then."""
-        return not self.pulls_first and (self.reply_into_weights or self.replies_delta or self.order is Order.PIPELINED)
+        return not self.pulls_first and (self.reply_into_weights or self.replies_delta or self.is_pipelined)
 
     @cached_property
     def keeps_own_buffers(self) -> bool:
@@ -219,42 +175,36 @@ class ExchangePlan:
             return "gossip, in step with neighbours on a graph"
         if self.pattern is Pattern.COLLECTIVE:
             return f"collective, lockstep, among all workers {self.route}".strip()
-        protocol = f"workers send updates and get the {self.reply.value}"
-        if self.order is Order.PULL_PUSH:
-            protocol = f"workers get the {self.reply.value} and then send updates"
-        elif self.order is Order.PIPELINED:
+        reply = "weights"
+        if self.replies_delta:
+            reply = "change of the weights"
+        elif self.replies_before_step:
+            reply = "weights before the step"
+        elif self.replies_merged:
+            reply = "merged update"
+        protocol = f"workers send updates and get the {reply}"
+        if self.pulls_first:
+            protocol = f"workers get the {reply} and then send updates"
+        elif self.is_pipelined:
             protocol += " while they compute"
-        return f"parameter server, {self.participation.value}, {protocol}, through {self.backend.value}"
+        timing = "synchronous" if self.is_synchronous else "asynchronous"
+        if self.is_lockstep:
+            timing = "lockstep"
+        return f"parameter server, {timing}, {protocol}, through {self.backend.value}"
 
 
 def _with_server_protocol(plan: ExchangePlan, algorithm: ServerAlgorithm) -> ExchangePlan:
-    participation = Participation.ASYNCHRONOUS
-    if algorithm.lockstep:
-        participation = Participation.LOCKSTEP
-    elif algorithm.synchronous:
-        participation = Participation.SYNCHRONOUS
-
-    order = Order.PUSH_PULL
-    if algorithm.pull_first:
-        order = Order.PULL_PUSH
-    elif algorithm.pipelined:
-        order = Order.PIPELINED
-
-    reply = ReplyContent.WEIGHTS
-    if algorithm.reply_is_move:
-        reply = ReplyContent.DELTA
-    elif algorithm.answers_before:
-        reply = ReplyContent.WEIGHTS_BEFORE_STEP
-    elif algorithm.answers_merged:
-        reply = ReplyContent.MERGED_UPDATE
-
     # After a synchronous step in shared memory, all workers continue from the centre weights.
     fits_shared_store = algorithm.follows or algorithm.lockstep or not algorithm.synchronous
     return replace(
         plan,
-        participation=participation,
-        order=order,
-        reply=reply,
+        is_synchronous=algorithm.synchronous or algorithm.lockstep,
+        is_lockstep=algorithm.lockstep,
+        pulls_first=algorithm.pull_first,
+        is_pipelined=algorithm.pipelined,
+        replies_before_step=algorithm.answers_before,
+        replies_delta=algorithm.reply_is_move,
+        replies_merged=algorithm.answers_merged and not (algorithm.reply_is_move or algorithm.answers_before),
         backend=Backend.IN_PLACE if algorithm.in_place else Backend.MESSAGES,
         backup_workers=algorithm.backup_workers,
         reply_into_weights=algorithm.reply_is_weights,

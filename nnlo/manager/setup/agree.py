@@ -20,7 +20,7 @@ from nnlo.migrations.digests import adopt_earlier_layout
 from nnlo.model.batch_step import IGNORED_LABEL, BatchWeight
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.running_statistics import find_norms
-from nnlo.roles.plan import ExchangePlan, ReplyContent
+from nnlo.roles.plan import ExchangePlan
 from nnlo.tensors.cuda_graphs import may_replay_graphs
 from nnlo.tensors.flat import Layout, StateChanges
 from nnlo.tensors.loss_modules import is_of_loss
@@ -191,7 +191,7 @@ async def _agree_on_layout(
     digests = await all_gather_object(transport, [layout.digest, len(job.sum_names), layout.describe_loss_buffers()])
     differing = [rank for rank, other in zip(transport.job_ranks, digests, strict=True) if other != digests[0]]
     if changes.mutated:
-        loses = plan.reply is ReplyContent.MERGED_UPDATE or (plan.pulls_first and plan.reply_into_weights)
+        loses = plan.replies_merged or (plan.pulls_first and plan.reply_into_weights)
         terms = {MUTATION: True, LOSES_MUTATION: loses, "parameter": min(changes.mutated)}
         await run_on_all(transport, partial(check_facts, job, terms))
     if differing:

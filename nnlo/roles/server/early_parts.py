@@ -20,7 +20,6 @@ from nnlo.model.backward.gradient_tracker import split_into_runs
 from nnlo.roles.compute.buckets import BucketQueue, find_bucket_obstacle
 from nnlo.roles.compute.gradient_download import GradientDownload
 from nnlo.roles.context import RankContext
-from nnlo.roles.plan import Order
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shards.channel import ShardedChannel, describe_slice_messages
 from nnlo.tensors.flat import Arena
@@ -36,7 +35,7 @@ async def segment_exchanges(job: JobPlan, context: RankContext) -> None:
     plan = context.plan
     if group is None or plan.pattern is not Pattern.SERVER:
         return
-    if plan.order is Order.PIPELINED and job.kind.is_loop:  # nothing would send the segments while a loop computes
+    if plan.is_pipelined and job.kind.is_loop:  # nothing would send the segments while a loop computes
         return
     sends_ahead = _may_send_early(job, context)
     if context.slices:
@@ -57,11 +56,9 @@ def _may_send_early(job: JobPlan, context: RankContext) -> bool:
     Synchronous steps would get slower, since all workers would send to the same server at a time.
     """
     plan = context.plan
-    if (
-        plan.is_synchronous
-        or plan.order is not Order.PUSH_PULL
-        or not (plan.gradient_is_update and plan.sends_gradient)
-    ):
+    if plan.is_synchronous or plan.pulls_first or plan.is_pipelined:
+        return False
+    if not (plan.gradient_is_update and plan.sends_gradient):
         return False
     if job.kind.is_loop or job.topology.behind or job.server.wire(context.layout) or find_bucket_obstacle(job, plan):
         return False

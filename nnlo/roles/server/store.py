@@ -27,7 +27,7 @@ from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.optim.groups import OptimizedModel
 from nnlo.roles.control import Control
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
-from nnlo.roles.plan import ExchangePlan, Order, ReplyContent
+from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.server.delta_encoder import DeltaEncoder
 from nnlo.roles.server.send_buffers import CopyOnWriteWeights, SendBuffer, SendBufferPool
 from nnlo.roles.server.wire import WireFormat
@@ -213,7 +213,7 @@ class MasterStore(ParameterStore):
         self.deltas = DeltaEncoder(allocate, wire, init.seed, weights.device) if has_deltas else None
         self.version = 0
         super().__init__(algorithm, plan, weights, init)
-        self._defers_steps = plan.reply is ReplyContent.MERGED_UPDATE
+        self._defers_steps = plan.replies_merged
 
     def _make_centre(self, allocate: Callable[[], Arena]) -> CopyOnWriteWeights:
         return CopyOnWriteWeights(allocate)
@@ -294,7 +294,7 @@ class MasterStore(ParameterStore):
         self.finish_step()
         deltas = self.deltas
         arena = self._centre.stepped
-        if restart and deltas and self._plan.order is Order.PIPELINED and deltas.is_restored(peer := min(peers)):
+        if restart and deltas and self._plan.is_pipelined and deltas.is_restored(peer := min(peers)):
             deltas.send_held_weights(peer, channel, header, arena)
         elif restart or not deltas:
             self._centre.send_current(channel, header)

@@ -23,7 +23,6 @@ from nnlo.roles.compute.team_engine import choose_engine
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control, ControlReceiver
 from nnlo.roles.packed_state import pack_state
-from nnlo.roles.plan import Order, ReplyContent
 from nnlo.roles.server.early_parts import EarlyParts
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shards.channel import ShardedChannel
@@ -91,7 +90,7 @@ class Worker:
             self._incoming = (wire.weights_arena(incoming), wire.reply_arena(incoming))
         if context.barrier:
             outgoing = context.barrier.slots[transport.id]
-        elif plan.keeps_update or plan.order is Order.PIPELINED:
+        elif plan.keeps_update or plan.is_pipelined:
             outgoing = transport.alloc(wire.update_bytes)
         else:
             outgoing = self._channel.send_buffer(wire.update_bytes)
@@ -140,7 +139,7 @@ class Worker:
         self._control_receiver = ControlReceiver(transport)
         self._held_reply: Header | None = None  # one that a pipelined worker processes only after a checkpoint
         self._needs_version = False
-        if plan.reply is not ReplyContent.MERGED_UPDATE:  # else it repeats the master's steps exactly
+        if not plan.replies_merged:  # else it repeats the master's steps exactly
             self._engine.pass_settings_to(self._follow_loop)
 
     def _connect(self, context: RankContext, master: int) -> tuple[WireFormat, Channel]:

@@ -21,7 +21,6 @@ from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.compress.base import SliceableCodec
 from nnlo.errors import PeerLost
 from nnlo.roles.context import RankContext
-from nnlo.roles.plan import Order
 from nnlo.roles.server.links import WorkerLink
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shards.orders import lost_server_error
@@ -76,7 +75,7 @@ class ShardedChannel(Channel):
         self._links: list[ServerLink] = [self._lead, *others[turn:], *others[:turn]]
         self.sends_ahead = any(link.channel.sends_ahead for link in self._links)
         # A pipelined worker computes meanwhile, and could start no further send.
-        self._window = len(self._links) if context.plan.order is Order.PIPELINED else math.ceil(len(self._links) / 2)
+        self._window = len(self._links) if context.plan.is_pipelined else math.ceil(len(self._links) / 2)
         self._unsent: deque[tuple[ServerLink, Header, Arena]] = deque()
         self._sends: list[SendRequest] = []
         self._on_network: list[SendRequest] = []  # the sends that take a place in the window
@@ -342,4 +341,4 @@ def describe_slice_messages(group: Transport, job: JobPlan, context: RankContext
     else:
         message_bytes = dict(zip(group.peers, sizes, strict=False))
     ends_together = plan.is_synchronous and not plan.backup_workers
-    return Segmenting(tags.EXCHANGE, message_bytes, ends_together, is_server, plan.order is Order.PIPELINED)
+    return Segmenting(tags.EXCHANGE, message_bytes, ends_together, is_server, plan.is_pipelined)
