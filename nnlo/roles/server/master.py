@@ -23,7 +23,7 @@ from nnlo.roles.server.checkpoints import MasterCheckpoints
 from nnlo.roles.server.links import WorkerLink, open_links
 from nnlo.roles.server.phase import MasterPhase
 from nnlo.roles.server.replies import Reply, ReplyQueue
-from nnlo.roles.server.store import DeviceStore, MasterStore
+from nnlo.roles.server.store import MasterStore
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.sync_points import NEVER, RUNAWAY_MESSAGE
 from nnlo.storage.serialize import Tree, split_replicated
@@ -106,10 +106,10 @@ class Master(Coordinator):
         else:
             wire = WireFormat.for_worker(job, plan, context.layout)
         init = job.init_context(0, job.topology.workers, context.layout, context.optimized)
-        if job.config.devices.master_gpu and context.device != HOST and not context.shared:
-            return DeviceStore(job.server, plan, wire, init, transport.alloc, context.device)
-        shared_weights = context.shared.weights if context.shared else None
-        return MasterStore(job.server, plan, wire, init, transport.alloc, shared_weights)
+        if context.shared:
+            return MasterStore(job.server, plan, wire, init, transport.alloc, context.shared.weights)
+        device = context.device if job.config.devices.master_gpu else HOST
+        return MasterStore(job.server, plan, wire, init, transport.alloc, device=device)
 
     @property
     def arena(self) -> Arena:

@@ -1,7 +1,7 @@
 """The parameter store: the only place where the centre weights change.
 
-A master applies the updates that it receives to a `MasterStore`, or with --master-gpu to a `DeviceStore`. A worker that
-applies updates itself, in memory that all ranks share, does so through a `SharedParameterStore`.
+A master applies the updates that it receives to a `MasterStore`. A worker that applies updates itself, in memory that
+all ranks share, does so through a `SharedParameterStore`.
 """
 
 from __future__ import annotations
@@ -92,7 +92,10 @@ class ParameterStore(ABC):
             infos = [updates[0].info]
             vectors = [Update(self._vector(updates[0]), infos[0])]
         else:
-            messages = _group_by_message(updates)
+            by_message: dict[int, list[ReceivedUpdate]] = {}  # an aggregator combines several updates in one
+            for update in updates:
+                by_message.setdefault(update.arena.storage.data_ptr(), []).append(update)
+            messages = list(by_message.values())
             infos = [update.info for update in updates]
             index = self._plan.weight_index
             vectors = [Update(self._vector(each[0]), combined_info(each, index), len(each)) for each in messages]
@@ -184,6 +187,8 @@ class MasterStore(ParameterStore):
         init: What the algorithm builds its state from.
         allocate: Allocates memory to send from.
         shared_weights: The memory of the centre weights, if workers share it.
+        device: Where the weights are stepped (--master-gpu). Updates are decoded and replies encoded there, so only
+            compressed bytes cross. The buffers stay on the host.
 
     Attributes:
         version: The number of steps.
@@ -198,11 +203,21 @@ class MasterStore(ParameterStore):
         init: InitContext,
         allocate: Callable[[int], Tensor],
         shared_weights: Tensor | None = None,
+        device: torch.device = HOST,
     ) -> None:
+        def allocate_centre() -> Arena:
+            return wire.weights_arena(allocate(wire.weights_bytes) if shared_weights is None else shared_weights)
+
         self.wire = wire
-        self._centre = self._make_centre(
-            lambda: wire.weights_arena(allocate(wire.weights_bytes) if shared_weights is None else shared_weights)
-        )
+        self._staging = Staging(device)
+        self._finder: MissingFinder | None = None  # only on a device
+        if device == HOST:
+            self._centre = CopyOnWriteWeights(allocate_centre)
+        else:
+            assert isinstance(init.groups, OptimizedModel)
+            self._centre = _DeviceWeights(allocate_centre, self._staging)
+            self._finder = MissingFinder(wire.layout.parameters, init.groups.missing)
+            self._finder.log.is_complete = True  # it is told of every update
         self._encoded_replies = SendBufferPool(lambda: wire.reply_arena(allocate(wire.reply_bytes)))
         self._decoder = None if wire.levels else wire.update_codec
         self._decoded: dict[int, Tensor] = {}
@@ -214,9 +229,6 @@ class MasterStore(ParameterStore):
         self.version = 0
         super().__init__(algorithm, plan, weights, init)
         self._defers_steps = plan.replies_merged
-
-    def _make_centre(self, allocate: Callable[[], Arena]) -> CopyOnWriteWeights:
-        return CopyOnWriteWeights(allocate)
 
     @property
     def arena(self) -> Arena:
@@ -263,7 +275,9 @@ class MasterStore(ParameterStore):
         assert self._reply_codec_state is not None
         buffer = self._encoded_replies.acquire()
         buffer.reserved = replies
-        self._encode(self._reply_codec, reply, buffer.arena.payload, self._reply_codec_state)
+        encoded = self._staging.mirror(buffer.arena.payload)
+        self._reply_codec.encode(reply, encoded, self._reply_codec_state)
+        self._staging.download((buffer.arena.payload, encoded))
         buffer.arena.copy_buffers(self._centre.stepped)
         self._encoded_replies.release(buffer)
         return buffer
@@ -311,20 +325,27 @@ class MasterStore(ParameterStore):
         return self._centre.make_writable()
 
     def _vector(self, update: ReceivedUpdate) -> Tensor:
-        if self._decoder is None:
-            return self.wire.plain_vector(update.arena)
-        if self._plan.is_synchronous:
-            return self._decoded[update.info.sender]
-        return self._decode(self._decoder, update.arena, 0)
+        if self._decoder is not None:
+            if self._plan.is_synchronous:
+                return self._decoded[update.info.sender]
+            return self._decode(self._decoder, update.arena, 0)
+        vector = self.wire.plain_vector(update.arena)
+        if self._finder is not None and self._plan.sends_gradient and self._algorithm.keeps_missing:
+            self._finder.log.note(slot.offset for slot in self._finder(vector))
+        return self._upload(vector)
 
     def _decode(self, codec: Codec[Any], arena: Arena, slot: int) -> Tensor:
         if slot not in self._decoded:
-            self._decoded[slot] = codec.room()
-        codec.decode(arena.payload, self._decoded[slot])
+            self._decoded[slot] = codec.room(self._staging.device)
+        codec.decode(self._upload(arena.payload), self._decoded[slot])
         return self._decoded[slot]
 
-    def _encode(self, codec: Codec[Any], reply: Tensor, payload: Tensor, state: dict[str, Any]) -> None:
-        codec.encode(reply, payload, state)
+    def _upload(self, host: Tensor) -> Tensor:
+        if self._staging.device == HOST:
+            return host
+        moved = torch.empty_like(host, device=self._staging.device)
+        self._staging.upload(moved, host)
+        return moved
 
     def state_dict(self, numbers: Mapping[int, int]) -> dict[str, Any]:
         """The store's part of a checkpoint; `numbers` are those of the workers, by peer id."""
@@ -379,14 +400,6 @@ def _mean_buffers(messages: Sequence[Sequence[ReceivedUpdate]]) -> Tensor:
     total = sum(counts)
     parts = [message[0].arena.buffers * (count / total) for message, count in zip(messages, counts, strict=True)]
     return torch.stack(parts).sum(0) if len(parts) > 1 else parts[0]
-
-
-def _group_by_message(updates: Sequence[ReceivedUpdate]) -> list[list[ReceivedUpdate]]:
-    """One list for each message, which holds several updates if an aggregator has combined them."""
-    messages: dict[int, list[ReceivedUpdate]] = {}
-    for update in updates:
-        messages.setdefault(update.arena.storage.data_ptr(), []).append(update)
-    return list(messages.values())
 
 
 def combined_info(message: Sequence[ReceivedUpdate], weight_index: int | None) -> UpdateInfo:
@@ -445,52 +458,3 @@ class _DeviceWeights(CopyOnWriteWeights):
         if self._needs_download:
             self._staging.download((self._current.arena.vector, self._vector))
             self._needs_download = False
-
-
-class DeviceStore(MasterStore):
-    """The store of a master that steps the centre weights on its accelerator, `device`.
-
-    Updates are decoded and replies encoded on the device, so only compressed bytes cross. The buffers stay on the host.
-    """
-
-    def __init__(
-        self,
-        algorithm: ServerAlgorithm,
-        plan: ExchangePlan,
-        wire: WireFormat,
-        init: InitContext,
-        allocate: Callable[[int], Tensor],
-        device: torch.device,
-    ) -> None:
-        assert isinstance(init.groups, OptimizedModel)
-        self._staging = Staging(device)
-        self._finder = MissingFinder(wire.layout.parameters, init.groups.missing)
-        self._finder.log.is_complete = True  # it is told of every update
-        super().__init__(algorithm, plan, wire, init, allocate)
-
-    def _make_centre(self, allocate: Callable[[], Arena]) -> CopyOnWriteWeights:
-        return _DeviceWeights(allocate, self._staging)
-
-    def _vector(self, update: ReceivedUpdate) -> Tensor:
-        vector = super()._vector(update)
-        if not vector.is_cpu:
-            return vector
-        if self._plan.sends_gradient and self._algorithm.keeps_missing:
-            self._finder.log.note(slot.offset for slot in self._finder(vector))
-        return self._upload(vector)
-
-    def _decode(self, codec: Codec[Any], arena: Arena, slot: int) -> Tensor:
-        if slot not in self._decoded:
-            self._decoded[slot] = codec.room(self._staging.device)
-        codec.decode(self._upload(arena.payload), self._decoded[slot])
-        return self._decoded[slot]
-
-    def _encode(self, codec: Codec[Any], reply: Tensor, payload: Tensor, state: dict[str, Any]) -> None:
-        encoded = self._staging.mirror(payload)
-        codec.encode(reply, encoded, state)
-        self._staging.download((payload, encoded))
-
-    def _upload(self, host: Tensor) -> Tensor:
-        moved = torch.empty_like(host, device=self._staging.device)
-        self._staging.upload(moved, host)
-        return moved
