@@ -51,12 +51,13 @@ class DeltaEncoder:
         self._staging = Staging(device)
         self._weights: dict[int, Tensor] = {}  # by peer id
         self._codec_states: dict[int, dict[str, Any]] = {}
-        self._restored: set[int] = set()
+        #: The workers whose weights are from a checkpoint, and that have had no reply since.
+        self.restored: set[int] = set()
 
     def reset(self, worker: int, weights: Tensor) -> Tensor:
         """Note that a worker was sent the uncompressed centre weights; returns the weights that it holds now."""
-        if worker in self._restored:
-            self._restored.remove(worker)
+        if worker in self.restored:
+            self.restored.remove(worker)
             return self._weights[worker]
         if worker in self._weights:
             return self._weights[worker].copy_(weights)
@@ -64,10 +65,6 @@ class DeltaEncoder:
         self._weights[worker] = weights.clone()
         self._codec_states[worker] = self._codec.init(int(stream) >> 1, feedback=True)
         return self._weights[worker]
-
-    def is_restored(self, worker: int) -> bool:
-        """Whether a worker's weights are from a checkpoint, and it has had no reply since."""
-        return worker in self._restored
 
     def send_held_weights(self, worker: int, channel: Channel, header: Opening, centre: Arena) -> None:
         """Send a worker the weights that the replies so far add up to, uncompressed, with the centre's buffers.
@@ -82,7 +79,7 @@ class DeltaEncoder:
 
     def send(self, worker: int, channel: Channel, header: Opening, centre: Arena) -> Tensor:
         """Send a worker its compressed difference and the buffers; returns the weights that it holds now."""
-        self._restored.discard(worker)
+        self.restored.discard(worker)
         weights = self._weights[worker]
         buffer = self._pool.acquire()
         torch.sub(centre.vector, weights, out=self._delta)
@@ -109,4 +106,4 @@ class DeltaEncoder:
             worker = peers[number]
             weights, self._codec_states[worker] = state[number]
             self._weights[worker] = weights.to(self._delta.device)
-            self._restored.add(worker)
+            self.restored.add(worker)

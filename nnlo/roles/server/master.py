@@ -19,13 +19,13 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.control import ControlSender
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.coordinator.base import Coordinator, Observers, find_parts
-from nnlo.roles.server.checkpoints import MasterCheckpoints
 from nnlo.roles.server.links import WorkerLink, open_links
 from nnlo.roles.server.phase import MasterPhase
 from nnlo.roles.server.replies import Reply, ReplyQueue
 from nnlo.roles.server.store import MasterStore
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.sync_points import NEVER, RUNAWAY_MESSAGE
+from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.serialize import Tree, split_replicated
 from nnlo.tensors.flat import Arena
 from nnlo.tensors.placement import HOST
@@ -39,7 +39,7 @@ class Master(Coordinator):
     sent as soon as the worker has batches to compute. A worker that expects no reply may send its next message before
     its update is applied; the message is deferred until then.
 
-    `MasterPhase` knows whether updates still count, and `MasterCheckpoints` saves the workers' states.
+    `MasterPhase` knows whether updates still count, and whether the workers are pausing for a checkpoint.
     """
 
     #: The fewest batches to assign at a time, other than at the end of an epoch.
@@ -77,7 +77,10 @@ class Master(Coordinator):
         self._orders = OrderComparison()
         sender = ControlSender(transport)
         self._phase = phase = MasterPhase(context.signals)
-        self._checkpoints = MasterCheckpoints(transport, context, phase, workers, self._failure_detector)
+        self._numbers = {peer: number for number, peer in enumerate(workers, 1)}  # by which checkpoints know them
+        self._state_channels = {
+            peer: BlobChannel(transport, peer, self._failure_detector) for peer in workers if context.sends_states
+        }
         self._replies = ReplyQueue(
             plan, phase, self._scheduler, self._store, self.recorder, self._links, self.controller, sender
         )
@@ -151,7 +154,10 @@ class Master(Coordinator):
             began = self.transport.trace.now()
             channels = self._message_order.select(self._channels, self._blocked_workers)
             ready = await self._wait([*channels, *self.validation.sources(), *self._heartbeats.channels], began)
-            self._receive_heartbeats()
+            # A worker within a long step is not silent, nor are those whose aggregator waits for it.
+            for sender in self._heartbeats.receive():
+                for peer in self._links[sender].workers if sender in self._links else ():
+                    self._failure_detector.on_message(peer)
             for source in ready:
                 link = self._link_of.get(source)
                 if link is None:
@@ -183,19 +189,15 @@ class Master(Coordinator):
                 for peer in self._deferred.keys() - self._pending.keys():
                     self._on_message(peer, self._deferred.pop(peer))
         if self._phase.is_collecting and self._links and not self._pending and self._phase.paused == self._links.keys():
-            gather = partial(self._gather_centre, for_checkpoint=True)
-            await self._checkpoints.complete(self, self._links, self._store.version, gather)
+            await self._complete_checkpoint()
             for peer in self._links:
                 self._replies.on_state_received(peer)
-        if self.plan.idles_at_sync_points and not (self._pending or self._phase.is_stopping):
-            await self._pass_postponed_sync_point()
-        self._flush_replies()
-
-    async def _pass_postponed_sync_point(self) -> None:
-        """Pass a loop's sync point, if that has had to wait for a checkpoint or for the workers of a resumed run."""
-        if self.finished or self._sync_points.is_due(self.samples_done, self.batches_done, False):
+        # A loop's sync point may have had to wait for a checkpoint, or for the workers of a resumed run.
+        may_pass = self.plan.idles_at_sync_points and not (self._pending or self._phase.is_stopping)
+        if may_pass and (self.finished or self._sync_points.is_due(self.samples_done, self.batches_done, False)):
             await self._run_sync_point()
-            self._checkpoints.begin_if_due(self)
+            self._begin_checkpoint_if_due()
+        self._flush_replies()
 
     def _receive(self, link: WorkerLink) -> None:
         """Receive a message, or the loss of its sender."""
@@ -236,7 +238,7 @@ class Master(Coordinator):
             self._unregistered.discard(peer)
             self._links[peer].release(peer)
             deltas = self._store.deltas
-            if header.kind is Kind.HELLO and peer in self._needs_weights and deltas and deltas.is_restored(peer):
+            if header.kind is Kind.HELLO and peer in self._needs_weights and deltas and peer in deltas.restored:
                 reply = self._replies.after_step
             elif header.kind is Kind.REQUEST and self._holds_at_sync_points and self._may_reach_sync_point(header):
                 reply = self._replies.before_sync_point
@@ -305,7 +307,12 @@ class Master(Coordinator):
     async def _take_step(self, senders: Sequence[int]) -> None:
         """Apply the pending updates of these workers, as far as they are admitted, and reply."""
         if self._phase.is_stopping:
-            self._drop_at_stop(senders)
+            # The updates come too late for this run. Their batches stay assigned, so a resumed run trains them.
+            headers = {peer: self._pending.pop(peer) for peer in senders}
+            if self.plan.idles_at_sync_points:  # a custom loop takes its batches itself, and has moved on
+                for peer, header in headers.items():
+                    self._mark_done(peer, header)
+            self._queue_replies({peer: self._replies.reply_for_rejected(header) for peer, header in headers.items()})
             return
         for peer in senders:
             self._mark_done(peer, self._pending[peer])
@@ -313,14 +320,6 @@ class Master(Coordinator):
         lr_samples = self._lr_samples()
         admitted = self._admit(updates)
         await self._finish_step(admitted, self._apply(updates, admitted, lr_samples))
-
-    def _drop_at_stop(self, senders: Sequence[int]) -> None:
-        """Drop updates that come too late for this run. Their batches stay assigned, so a resumed run trains them."""
-        headers = {peer: self._pending.pop(peer) for peer in senders}
-        if self.plan.idles_at_sync_points:  # a custom loop takes its batches itself, and has moved on
-            for peer, header in headers.items():
-                self._mark_done(peer, header)
-        self._queue_replies({peer: self._replies.reply_for_rejected(header) for peer, header in headers.items()})
 
     def _as_update(self, peer: int, header: Header) -> ReceivedUpdate:
         link = self._all_links[peer]
@@ -371,13 +370,13 @@ class Master(Coordinator):
             self._end_step(is_applied=bool(applied))
         if at_sync_point:
             await self._run_sync_point()
-            self._checkpoints.begin_if_due(self)
+            self._begin_checkpoint_if_due()
             self._queue_replies(replies)
         elif is_stepwise:
             self._reply_to_step(replies)
 
     def _reply_to_step(self, replies: Mapping[int, Reply | None]) -> None:
-        self._checkpoints.begin_if_due(self)
+        self._begin_checkpoint_if_due()
         if self.stops_at_once and not self._phase.is_collecting:
             self._phase.finish()
         self._queue_replies(replies)
@@ -427,12 +426,6 @@ class Master(Coordinator):
         self.failure = kind(reason)
         self._phase.fail()
 
-    def _receive_heartbeats(self) -> None:
-        """A worker within a long step is not silent, nor are those whose aggregator waits for it."""
-        for sender in self._heartbeats.receive():
-            for peer in self._links[sender].workers if sender in self._links else ():
-                self._failure_detector.on_message(peer)
-
     def _check_timeouts(self, channels: Collection[Waitable]) -> None:
         """Evict workers that hang, together with all others behind the same aggregator."""
         blocked = self._blocked_workers()
@@ -465,19 +458,60 @@ class Master(Coordinator):
         self._phase.remove_worker(peer)
         self._scheduler.remove_worker(peer)
 
-    # The master's own part of a checkpoint.
+    # Checkpoints.
+
+    @property
+    def _is_training_over(self) -> bool:
+        return self._phase.is_stopping or self.finished or self.stops_at_once
+
+    def _begin_checkpoint_if_due(self) -> None:
+        """If a checkpoint is due, have the replies ask all workers for their states."""
+        phase = self._phase
+        # A replay pauses wherever the recorded run has saved, even if it saves nothing itself.
+        may_pause = self.checkpointer.is_enabled or self.job.config.replay.replay
+        if may_pause and phase.may_save and not phase.is_collecting:
+            is_due = self.is_checkpoint_due(self._is_training_over, phase.has_signal())
+            if self._message_order.decide_checkpoint(is_due):
+                phase.begin_checkpoint()
+
+    async def _complete_checkpoint(self) -> None:
+        """Save the checkpoint, now that all workers have paused."""
+        phase = self._phase
+        checkpointer = self.checkpointer
+        if phase.may_save and checkpointer.can_save:
+            over = self._is_training_over
+            preempting = phase.checkpoint_preempts and not over
+            await checkpointer.begin(self.samples_done, self._store.version, over, preempting)
+            await checkpointer.collect([(self._numbers[peer], self._state_channels[peer]) for peer in self._links])
+            with self.transport.trace.span("saving"):
+                await self._gather_centre(for_checkpoint=True)
+                checkpointer.commit(self.state_dict, preempting)
+            if preempting:
+                await self.preempt()
+                phase.preempt()
+            elif self.stops_at_once:
+                phase.finish()
+        else:
+            for peer in self._links:  # or the worker would be stuck sending its state
+                await self._state_channels[peer].discard()
+            checkpointer.on_discarded()
+        phase.end_checkpoint()
 
     def state_dict(self) -> Tree:
         return {
             **super().state_dict(),
-            "stepper": self._store.state_dict(self._checkpoints.numbers),
+            "stepper": self._store.state_dict(self._numbers),
             "dealer": self._scheduler.state_dict(),
-            "owed": [self._checkpoints.numbers[peer] for peer in self._replies.pending_weights],
+            "owed": [self._numbers[peer] for peer in self._replies.pending_weights],
         }
 
     def _load_pattern_state(self, restored: RestoredCheckpoint) -> bool:
         state = restored.master
-        peers = self._checkpoints.resuming_workers(restored)
+        # A worker goes on with its batches if its state was saved and the number of workers is unchanged. All other
+        # batches are assigned anew.
+        peers: dict[int, int] = {}
+        if state.workers == len(self._numbers):
+            peers = {number: peer for peer, number in self._numbers.items() if restored.has_worker(number)}
         self._needs_weights = {peers[number] for number in state.awaiting_weights if number in peers}
         self.controller.control.configure(self._store.state)  # its settings decide which state an optimizer has
         self._store.load_state_dict(state.store, peers)
@@ -492,8 +526,23 @@ class Master(Coordinator):
 
     async def _resume(self, restored: RestoredCheckpoint) -> None:
         """Send the workers their saved states, and catch up on what was left open when the checkpoint was saved."""
-        has_deltas = self._store.deltas is not None and restored.master.has_deltas
-        await self._checkpoints.send_states(restored, self._scheduler.assigned, has_deltas)
-        await self.validation.resume(restored.master.deferred_validation)
+        state = restored.master
+        # Replies are differences to each worker's weights, and the checkpoint has these weights.
+        has_deltas = self._store.deltas is not None and state.has_deltas and state.workers == len(self._numbers)
+        spans = self._scheduler.assigned  # the batches that each worker still has to compute
+        for peer, number in self._numbers.items():
+            has_own = restored.has_worker(number)
+            preamble = {
+                "own": has_own,
+                "ranges": [[span.epoch, span.first, span.count] for span in spans[peer]],
+                "alike": state.algorithm,  # the master has kept only what all ranks share
+                "delta": has_deltas and has_own,
+                "local": {} if has_own else restored.read_inherited_state(),
+            }
+            await self._state_channels[peer].send_tree(preamble)
+            if has_own:
+                await self._state_channels[peer].send_tree(restored.read_worker(number).tree)
+        del preamble  # whose tensors are to be freed with those of the checkpoint
+        await self.validation.resume(state.deferred_validation)
         restored.drop_tensors()
         await self._run_sync_point()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Set
 from enum import IntEnum
 
 from nnlo.training.signals import SignalCatcher
@@ -31,18 +30,19 @@ class MasterPhase:
 
     Args:
         signals: Catches rank 0's own signals.
+
+    Attributes:
+        checkpoint_preempts: Whether a signal asks the job to end with the checkpoint under way, or with the next: a
+            worker has reported a signal, or rank 0 had one when the checkpoint began.
+        paused: The workers that are sending their state, and then wait for the end of the checkpoint.
     """
 
     def __init__(self, signals: SignalCatcher) -> None:
         self._signals = signals
-        self._is_collecting = False
+        self.is_collecting = False
         self._stop_cause = _StopCause.NONE
-        self._is_signalled = False  # a worker has reported a signal, or rank 0 had one when the checkpoint began
-        self._paused: set[int] = set()
-
-    @property
-    def is_collecting(self) -> bool:
-        return self._is_collecting
+        self.checkpoint_preempts = False
+        self.paused: set[int] = set()
 
     @property
     def is_stopping(self) -> bool:
@@ -58,41 +58,31 @@ class MasterPhase:
         """Whether a checkpoint may be saved: also when training is done, but not after a failure or a preemption."""
         return self._stop_cause <= _StopCause.DONE
 
-    @property
-    def checkpoint_preempts(self) -> bool:
-        """Whether a signal asks the job to end with the checkpoint under way."""
-        return self._is_signalled
-
-    @property
-    def paused(self) -> Set[int]:
-        """The workers that are sending their state, and then wait for the end of the checkpoint."""
-        return self._paused
-
     def has_signal(self) -> bool:
         """Whether any rank is known to have caught a signal."""
-        return self._is_signalled or self._signals.caught is not None
+        return self.checkpoint_preempts or self._signals.caught is not None
 
     # Events.
 
     def on_worker_signal(self) -> None:
         """A worker has caught a signal. Training goes on until a checkpoint is saved."""
-        self._is_signalled = True
+        self.checkpoint_preempts = True
 
     def begin_checkpoint(self) -> None:
         """A checkpoint is due after a step: by epochs, by time, at the end of training, or after a signal."""
-        self._is_collecting = True
-        self._is_signalled = self.has_signal()
+        self.is_collecting = True
+        self.checkpoint_preempts = self.has_signal()
 
     def on_worker_paused(self, peer: int) -> None:
-        self._paused.add(peer)
+        self.paused.add(peer)
 
     def remove_worker(self, peer: int) -> None:
-        self._paused.discard(peer)
+        self.paused.discard(peer)
 
     def end_checkpoint(self) -> None:
         """All workers have paused, and their states are saved or discarded."""
-        self._is_collecting = False
-        self._paused.clear()
+        self.is_collecting = False
+        self.paused.clear()
 
     def finish(self) -> None:
         """The last epoch or round is over, or a callback or a stopping rule has ended the training."""

@@ -308,8 +308,8 @@ class MasterStore(ParameterStore):
         self.finish_step()
         deltas = self.deltas
         arena = self._centre.stepped
-        if restart and deltas and self._plan.is_pipelined and deltas.is_restored(peer := min(peers)):
-            deltas.send_held_weights(peer, channel, header, arena)
+        if restart and deltas and self._plan.is_pipelined and min(peers) in deltas.restored:
+            deltas.send_held_weights(min(peers), channel, header, arena)
         elif restart or not deltas:
             self._centre.send_current(channel, header)
             arena = self._centre.stepped
