@@ -168,7 +168,10 @@ class SharedStoreMemory:
     def __enter__(self) -> None:
         self._lock.__enter__()
         if self._fields[LOCK_HOLDER]:
-            self._recover_from_dead_holder()
+            # That worker has died. Count an entry that it has written in full, if it has not counted that itself.
+            number = self._fields[ENTRIES_WRITTEN]
+            if (entry := self._read_entry(number)) is not None:
+                self._set_counters(entry.after, number + 1)
         self._fields[LOCK_HOLDER] = self._peer + 1
 
     def __exit__(self, *error: object) -> None:
@@ -215,13 +218,6 @@ class SharedStoreMemory:
         offset = number % JOURNAL_CAPACITY * self._entry_bytes
         self._entry_format.pack_into(self._journal, offset, draft, zlib.crc32(draft))
         self._set_counters(after, number + 1)
-
-    def _recover_from_dead_holder(self) -> None:
-        """Count the entry that a worker has written in full before it died, if it has not counted that itself."""
-        number = self._fields[ENTRIES_WRITTEN]
-        entry = self._read_entry(number)
-        if entry is not None:
-            self._set_counters(entry.after, number + 1)
 
     def _set_counters(self, counters: Sequence[int], entries: int) -> None:
         fields = self._fields

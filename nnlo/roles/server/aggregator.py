@@ -26,7 +26,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.server.delta_encoder import DeltaEncoder
-from nnlo.roles.server.send_buffers import SendBuffer, SendBufferPool
+from nnlo.roles.server.send_buffers import SendBufferPool
 from nnlo.roles.server.store import combined_info, merge_buffers, merge_effects
 from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import Arena
@@ -182,17 +182,12 @@ class Aggregator:
             if worker not in self._channels:
                 continue
             self._awaited.add(worker)
-            if header.has_payload:
-                self._send_reply(worker, replace(header, nbytes=nbytes), buffer)
+            channel = self._channels[worker]
+            if not header.has_payload:
+                channel.send_header(header)
+            elif self._deltas and header.kind is Kind.REPLY:  # the payload's difference to what the worker holds
+                self._deltas.send(worker, channel, replace(header, nbytes=self._wire.reply_bytes), buffer.arena)
             else:
-                self._channels[worker].send_header(header)
-
-    def _send_reply(self, worker: int, header: Header, buffer: SendBuffer) -> None:
-        """Send a worker the master's payload or, if replies are deltas, its difference to what the worker holds."""
-        channel = self._channels[worker]
-        if self._deltas and header.kind is Kind.REPLY:
-            self._deltas.send(worker, channel, replace(header, nbytes=self._wire.reply_bytes), buffer.arena)
-            return
-        if self._deltas:
-            self._deltas.reset(worker, buffer.arena.vector)
-        self._pool.send(channel, header, buffer)
+                if self._deltas:
+                    self._deltas.reset(worker, buffer.arena.vector)
+                self._pool.send(channel, replace(header, nbytes=nbytes), buffer)

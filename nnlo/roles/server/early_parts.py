@@ -124,13 +124,10 @@ class EarlyParts:
     def _advance(self) -> bool:
         """Pass on the parts that are on the host; returns whether all have left. The progress thread calls this too."""
         while self._complete and (not self._download or self._download.has_arrived(self._complete[0])):
-            self._send(self._parts[self._complete.popleft()])
+            part = self._parts[self._complete.popleft()]
+            if isinstance(self._channel, ShardedChannel):
+                self._sends += self._channel.send_part(self._message, part)
+            else:
+                self._sends.append(self._channel.send_ahead(self._message.storage, self._message.locate(part.start)))
         self._sends = [send for send in self._sends if not send.ready]
         return not (self._complete or self._sends)
-
-    def _send(self, part: slice) -> None:
-        message = self._message
-        if isinstance(self._channel, ShardedChannel):
-            self._sends += self._channel.send_part(message, part)
-        else:
-            self._sends.append(self._channel.send_ahead(message.storage, message.locate(part.start)))

@@ -94,14 +94,16 @@ class ReplyQueue:
 
     def __post_init__(self) -> None:
         self._low_water_mark = low_water_mark(self.plan)
-        self._restart = Reply(Kind.WEIGHTS, self.store.wire.weights_message_bytes)
+        wire = self.store.wire
+        weights_bytes = HEADER_BYTES if wire.shares_weights else wire.weights_bytes
+        self._restart = Reply(Kind.WEIGHTS, weights_bytes)
         #: The reply to each kind of request.
         self.for_request = {
             Kind.HELLO: self._restart,
-            Kind.REQUEST: Reply(Kind.REPLY, self.store.wire.weights_message_bytes),
+            Kind.REQUEST: Reply(Kind.REPLY, weights_bytes),
             Kind.IDLE: _BATCHES_ONLY,
         }
-        self.after_step = Reply(Kind.REPLY, self.store.wire.reply_message_bytes)
+        self.after_step = Reply(Kind.REPLY, HEADER_BYTES if wire.shares_weights else wire.reply_bytes)
         self.before_sync_point = replace(self.for_request[Kind.REQUEST], flags=Flag.WAIT)
         self.awaiting_reply: dict[int, Reply] = {}
         self.pending_weights: dict[int, Reply] = {}
@@ -184,23 +186,16 @@ class ReplyQueue:
             header = Header(Kind.STOP)
         else:
             outstanding = scheduler.outstanding(peer)
-            span = self._assign_batches(peer, outstanding)
+            spare = outstanding - self._low_water_mark
+            needs_batches = spare < scheduler.most_ahead and spare < scheduler.lookahead(peer)
+            span = scheduler.assign(peer) if needs_batches else None
+            if span:
+                LOG.debug("worker %d: epoch %d, batches %d to %d", peer, span.epoch + 1, span.first, span.stop - 1)
             if not (span or outstanding or (self.plan.is_lockstep and scheduler.has_assignments)):
                 return False
             header = self._header(peer, reply, Flag.NONE, lr_samples, span or NO_BATCHES)
         outbox.setdefault((self.links[peer], reply), {})[peer] = header
         return True
-
-    def _assign_batches(self, peer: int, outstanding: int) -> BatchSpan | None:
-        """More batches for a worker that has `outstanding` ones, if it needs some and there are any."""
-        scheduler = self.scheduler
-        spare = outstanding - self._low_water_mark
-        if spare >= scheduler.most_ahead or spare >= scheduler.lookahead(peer):
-            return None
-        span = scheduler.assign(peer)
-        if span:
-            LOG.debug("worker %d: epoch %d, batches %d to %d", peer, span.epoch + 1, span.first, span.stop - 1)
-        return span
 
     def _header(self, peer: int, reply: Reply, flags: int, lr_samples: int, span: BatchSpan) -> Header:
         """The header of a reply that is about to be sent; any new settings are sent ahead of it."""

@@ -17,14 +17,7 @@ from nnlo.roles.coordinator.base import Observers
 from nnlo.roles.server.master import Master
 from nnlo.roles.server.replies import Reply
 from nnlo.roles.server.wire import WireFormat
-from nnlo.roles.shared_store import (
-    ENTRIES_WRITTEN,
-    JOURNAL_POLL_SECONDS,
-    LOCK_HOLDER,
-    JournalEntry,
-    SharedStoreMemory,
-    StepBarrier,
-)
+from nnlo.roles.shared_store import ENTRIES_WRITTEN, JOURNAL_POLL_SECONDS, LOCK_HOLDER, JournalEntry, SharedStoreMemory
 from nnlo.roles.sync_points import NEVER
 from nnlo.runtime.memory import release_freed_memory
 from nnlo.tensors.flat import HEADER_BYTES
@@ -124,22 +117,20 @@ class SharedMemoryMaster(Master):
         super()._flush_replies()
 
     def _remove_worker(self, peer: int) -> None:
-        if self._barrier:
-            self._remove_from_barrier(peer, self._barrier)
-        super()._remove_worker(peer)
-        if self._barrier:
-            self._doorbell.ring(self._links)
-
-    def _remove_from_barrier(self, peer: int, barrier: StepBarrier) -> None:
-        """Take a worker out of the barrier, and mark as done its batches whose step another one has taken."""
+        """Also take the worker out of any barrier, and mark as done its batches whose step another one has taken."""
+        if self._barrier is None:
+            super()._remove_worker(peer)
+            return
         with self._shared:
             self._unrecorded += self._shared.read_journal()
-            barrier.remove_worker(peer)
+            self._barrier.remove_worker(peer)
         while self._unrecorded and not self._unrecorded[-1].ends_step:  # the worker that took this step has died
             self._unrecorded.pop()
         for entry in self._unrecorded:
             if entry.peer == peer:
                 self._scheduler.mark_done(peer, BatchSpan(entry.header.epoch, entry.header.first, entry.header.count))
+        super()._remove_worker(peer)
+        self._doorbell.ring(self._links)
 
     def _blocked_workers(self) -> set[int]:
         """The workers that are silent only because they wait, for a reply or at the barrier.

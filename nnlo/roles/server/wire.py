@@ -76,19 +76,9 @@ class WireFormat:
         return self._nbytes(self.reply_codec)
 
     @property
-    def weights_message_bytes(self) -> int:
-        """The size of the message that gives a worker the weights to start from."""
-        return HEADER_BYTES if self.shares_weights else self.weights_bytes
-
-    @property
-    def reply_message_bytes(self) -> int:
-        """The size of a reply's message; only a header if the weights are in shared memory."""
-        return HEADER_BYTES if self.shares_weights else self.reply_bytes
-
-    @property
     def longest_reply_bytes(self) -> int:
         """The room for any message to a worker: a codec may enlarge a vector."""
-        return max(self.weights_message_bytes, self.reply_message_bytes)
+        return HEADER_BYTES if self.shares_weights else max(self.weights_bytes, self.reply_bytes)
 
     def weights_arena(self, storage: Tensor) -> Arena:
         return Arena(self.layout, self.sums, storage)

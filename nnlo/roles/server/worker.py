@@ -62,7 +62,7 @@ class Worker:
     def __init__(self, transport: Transport, job: JobPlan, context: RankContext) -> None:
         plan = context.plan
         self.transport = transport
-        self._warnings = context.warnings
+        self._context = context
         self._job = job
         self._plan = plan
         self._algorithm = job.server
@@ -70,10 +70,7 @@ class Worker:
         #: The seconds that this worker has waited for replies.
         self.reply_wait = 0.0
         self._idle_wait = partial(context.idle_wait, transport)
-        self._resuming = context.resuming
-        self._local_state = context.local_state
         self._epoch_samples = context.train_data.samples
-        self._digest_order = context.train_data.digest_order
         self._root = transport.peers[tags.MASTER]
 
         tree = job.topology.exchange_group
@@ -95,10 +92,7 @@ class Worker:
         else:
             outgoing = self._channel.send_buffer(wire.update_bytes)
         self._message = wire.update_arena(outgoing)
-        arena = self._message
-        if not mirror.is_cpu:
-            arena = wire.update_arena(staging.mirror(outgoing))
-        self._send_arena = arena
+        self._send_arena = arena = self._message if mirror.is_cpu else wire.update_arena(staging.mirror(outgoing))
         self._sums = staging.mirror(self._message.sums)
         self._is_finite = torch.ones((), dtype=torch.bool, device="cpu")
         self._update_bytes = len(outgoing)
@@ -190,12 +184,9 @@ class Worker:
     async def _train_step(self) -> Header:
         """Compute an update and send it; returns the next reply."""
         header = await self._compute_update()
-        if self._plan.pulls_first and header.has_payload:
-            return await self._pull_then_push(header)
-        return await self._exchange(header)
-
-    async def _pull_then_push(self, header: Header) -> Header:
-        """Request the centre weights, and send the update that results from them; returns the next reply."""
+        if not (self._plan.pulls_first and header.has_payload):
+            return await self._exchange(header)
+        # Request the centre weights, and send the update that results from them.
         request = Header(Kind.REQUEST, version=self._version, samples=header.samples, count=header.count)
         reply = await self._exchange(request)
         if reply.kind is Kind.STOP:
@@ -227,8 +218,10 @@ class Worker:
         if result.samples and result.unread and self._plan.weight_index is None:  # the master divides by both
             self._sums.mul_(1 + result.unread / result.samples)
         flags = Flag.NONE
+        order_digest = 0
         if result.exhausted:
             flags = Flag.EXHAUSTED
+            order_digest = (self._context.train_data.digest_order(result.epoch) or 0) & DIGEST_MASK
         elif result.unread and not result.samples:
             flags = Flag.UNREAD
         header = Header(
@@ -241,9 +234,8 @@ class Worker:
             first=result.first,
             count=result.count,
             busy_us=round(1e6 * result.busy),
+            order_digest=order_digest,
         )
-        if result.exhausted:
-            header = replace(header, order_digest=(self._digest_order(result.epoch) or 0) & DIGEST_MASK)
         if result.samples and not self._plan.pulls_first:
             return self._finalize_update(header)
         return header
@@ -270,7 +262,8 @@ class Worker:
         if arena.has_buffers:
             self._engine.flat.gather(arena.counters)
         if arena is self._message:
-            is_finite = self._encode_finite(update)
+            is_finite = is_all_finite(update) and (not arena.has_buffers or is_all_finite(arena.buffers))
+            is_finite = is_finite and self._encode_update(update)
         else:
             is_finite, seconds = self._engine.wait_for_device(partial(self._download_update, update))
             header = replace(header, busy_us=header.busy_us + round(1e6 * seconds))
@@ -281,12 +274,6 @@ class Worker:
         if self._compressor and self._plan.reports_decoded:
             self._algorithm.sent(self.x, self._compressor.sent, self._state)
         return header
-
-    def _encode_finite(self, update: Tensor) -> bool:
-        """Encode the update if it and the buffers are finite; returns whether there is anything to send."""
-        arena = self._send_arena
-        is_finite = is_all_finite(update) and (not arena.has_buffers or is_all_finite(arena.buffers))
-        return is_finite and self._encode_update(update)
 
     def _download_update(self, update: Tensor) -> bool:
         """Encode an update on a device if it is finite; returns whether there is anything to send.
@@ -450,14 +437,14 @@ class Worker:
         """Say hello, and restore the state from a checkpoint if there is one; returns the reply to process next."""
         saved = None
         has_delta_base = True
-        if self._blobs and self._resuming:
+        if self._blobs and self._context.resuming:
             preamble = await self._blobs.receive_tree("the checkpoint")
             load_algorithm_state(self._state, preamble["alike"])
             has_delta_base = preamble["delta"]
             if preamble["own"]:
                 saved = await self._blobs.receive_tree("the checkpoint")
             elif preamble["local"] and not self._job.kind.is_loop:  # a script restores its own models
-                self._local_state.load_state_dict(preamble["local"])
+                self._context.local_state.load_state_dict(preamble["local"])
             self._restore_batches([BatchSpan(*span) for span in preamble["ranges"]], saved)
         reply = await self._exchange(Header(Kind.HELLO))
         if saved is None or reply.kind is Kind.STOP:
@@ -528,7 +515,7 @@ class Worker:
             "held": self._held_reply is not None,
             "owed": needs_weights,
             "waits": self._needs_version,
-            **self._warnings.recorded(),
+            **self._context.warnings.recorded(),
         }
 
     async def _load_state_dict(self, saved: dict[str, Any], reply: Header) -> None:

@@ -20,7 +20,7 @@ from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.server.master import Master
 from nnlo.roles.server.send_buffers import SendBuffer
 from nnlo.roles.server.wire import WireFormat
-from nnlo.roles.shards.orders import LineReader, OrderKind, lost_server_error, open_order_channel, send_lines
+from nnlo.roles.shards.orders import LineReader, OrderKind, lost_server_error, send_lines
 from nnlo.roles.shards.partition import norm_limit, sends_norm, slice_wire
 from nnlo.roles.shards.store import OptimizerStates, SliceStore
 from nnlo.storage.blob_channel import BlobChannel, Timeout
@@ -141,7 +141,7 @@ class LeadStore(SliceStore):
         self._transport = transport
         self._slices = context.slices
         self._servers = transport.peers[1 : len(context.slices)]
-        self._readers = [LineReader(open_order_channel(transport, peer)) for peer in self._servers]
+        self._readers = [LineReader(transport, peer) for peer in self._servers]
         self._blobs: list[BlobChannel] = []
         self._orders: list[list[Any]] = []
         self._is_gathered = False

@@ -33,11 +33,6 @@ class OrderKind(StrEnum):
     STOP = "stop"
 
 
-def open_order_channel(transport: Transport, peer: int) -> Channel:
-    """One end of the channel between rank 0 and another server; a message may end within a line of JSON."""
-    return transport.channel(peer, tags.EXCHANGE, HEADER_BYTES + _CHUNK_BYTES)
-
-
 def send_lines(transport: Transport, channels: Sequence[Channel], values: Sequence[Any]) -> None:
     """Start sending the values on all these channels, as lines of JSON."""
     text = "".join(f"{json.dumps(value)}\n" for value in values).encode()
@@ -53,11 +48,14 @@ def send_lines(transport: Transport, channels: Sequence[Channel], values: Sequen
 
 
 class LineReader:
-    """Reads what `send_lines` has sent on a channel."""
+    """Opens one end of the channel between rank 0 and another server, and reads what `send_lines` has sent on it.
 
-    def __init__(self, channel: Channel) -> None:
-        self.channel = channel
-        self._memory = channel.incoming.numpy().data
+    A message may end within a line of JSON.
+    """
+
+    def __init__(self, transport: Transport, peer: int) -> None:
+        self.channel = transport.channel(peer, tags.EXCHANGE, HEADER_BYTES + _CHUNK_BYTES)
+        self._memory = self.channel.incoming.numpy().data
         self._rest = b""
 
     def read(self) -> list[Any]:

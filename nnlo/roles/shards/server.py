@@ -18,7 +18,7 @@ from nnlo.roles.control import Control
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.server.send_buffers import SendBuffer
 from nnlo.roles.shards.channel import link_to_worker
-from nnlo.roles.shards.orders import LineReader, OrderKind, open_order_channel, send_lines
+from nnlo.roles.shards.orders import LineReader, OrderKind, send_lines
 from nnlo.roles.shards.store import SliceStore
 from nnlo.runtime.watchdog import add_stall_advice
 from nnlo.storage.blob_channel import BlobChannel
@@ -59,7 +59,7 @@ class SliceServer:
         workers = transport.peers[len(context.slices) :]
         self._links = {peer: link_to_worker(transport, peer, self._store.wire) for peer in workers}
         self._numbers = {peer: number for number, peer in enumerate(self._links, 1)}
-        self._reader = LineReader(open_order_channel(transport, transport.peers[tags.MASTER]))
+        self._reader = LineReader(transport, transport.peers[tags.MASTER])
         self._blobs = BlobChannel(transport, transport.peers[tags.MASTER])
 
         self._present = set(self._links)  # the workers that have not left and are not lost

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from nnlo.logs import warn_once
 from nnlo.roles.server.wire import WireFormat
-from nnlo.runtime.launcher import Launcher, detect_launcher
+from nnlo.runtime.launcher import detect_launcher
 from nnlo.topology import Topology
 from nnlo.training.plan.job_plan import JobPlan
 
@@ -90,17 +90,16 @@ def warn_of_crowded_servers(topology: Topology, hosts: Sequence[str], job_ranks:
     if count == 1 or free is None or list(job_ranks) != list(range(len(hosts))):
         return
     problem = f"--n-servers {topology.servers}: {count} servers share the link of {crowded}, while {free} has no server"
-    warn_once(f"{problem}: {_advise_placement(topology, detect_launcher())}")
-
-
-def _advise_placement(topology: Topology, launcher: Launcher | None) -> str:
+    launcher = detect_launcher()
     flags = _FLAGS.get(launcher.name) if launcher else None
     has_teams = topology.processes > 1
     goal = f"spread ranks 0 to {topology.servers - 1} over the hosts"
     if has_teams:
         goal += f", and keep each team of {topology.processes} consecutive ranks on one host"
     if flags is None:
-        return f"tell the launcher to {goal}"
-    if has_teams:
-        return f"{goal}: write a line with each rank's host into FILE, and start the job by {flags.from_file}"
-    return f"to spread the servers, start the job by {flags.in_turn}"
+        advice = f"tell the launcher to {goal}"
+    elif has_teams:
+        advice = f"{goal}: write a line with each rank's host into FILE, and start the job by {flags.from_file}"
+    else:
+        advice = f"to spread the servers, start the job by {flags.in_turn}"
+    warn_once(f"{problem}: {advice}")

@@ -58,7 +58,11 @@ class SliceStore(MasterStore):
         workers = job.topology.workers
         index = workers + transport.rank if transport.rank else 0  # further servers are numbered after the workers
         init = job.init_context(index, workers, part.layout, context.optimized)
-        init = replace(init, optimizer=job.optimizer and SliceOptimizerSpec.for_slice(job.optimizer, part))
+        spec = job.optimizer
+        if spec:
+            clip = replace(spec.clip, norm=None)  # `_merge` clips by the norm, which spans all slices
+            spec = SliceOptimizerSpec(spec.name, spec.settings, spec.fused, clip, spec.source, part=part)
+        init = replace(init, optimizer=spec)
         super().__init__(job.server, context.plan, slice_wire(job, context.layout, part), init, transport.alloc)
 
     def squared_norm(self, updates: Sequence[ReceivedUpdate]) -> float:
@@ -94,11 +98,6 @@ class SliceOptimizerSpec(OptimizerSpec):
     """Builds the optimizer of the slice `part`, with every parameter group of the whole model, even if empty."""
 
     part: LayoutSlice
-
-    @classmethod
-    def for_slice(cls, spec: OptimizerSpec, part: LayoutSlice) -> SliceOptimizerSpec:
-        """Adapt `spec` to one slice. Clipping by norm is left to `SliceStore`, since the norm spans all slices."""
-        return cls(spec.name, spec.settings, spec.fused, replace(spec.clip, norm=None), spec.source, part=part)
 
     def build(self, vector: Tensor, groups: OptimizedModel | Sequence[ParameterGroup] = ()) -> FlatOptimizer:
         assert isinstance(groups, OptimizedModel)
