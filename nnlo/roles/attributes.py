@@ -92,11 +92,6 @@ def _list_data_objects(data: Any) -> dict[str, Any]:
     return {"dataset": getattr(dataset, "arrays", dataset), "sampler": sampler, "collate_fn": collate_fn}
 
 
-def _list_validation_objects(job: JobPlan) -> dict[str, Any]:
-    metrics = [metric.function for metric in job.metrics]
-    return {"step": job.given_loss.step.validation, "metrics": metrics, **_list_data_objects(job.val_data)}
-
-
 def _find_shared(job: JobPlan, context: RankContext) -> set[str]:
     """The roots whose objects rank 0 shares with the workers in its process, so that no change has to be sent."""
     group = context.exchange_group
@@ -165,7 +160,9 @@ class AttributeWatcher:
     def __init__(self, job: JobPlan, context: RankContext) -> None:
         self._roots = {"model": context.module, **_list_loss_objects(job.given_loss), **_list_data_objects(job.data)}
         if job.shares_validation and context.val_data and job.topology.workers > 1:
-            self._roots[_VALIDATION_ROOT] = _list_validation_objects(job)  # last, so that other roots keep their paths
+            metrics = [metric.function for metric in job.metrics]
+            objects = {"step": job.given_loss.step.validation, "metrics": metrics, **_list_data_objects(job.val_data)}
+            self._roots[_VALIDATION_ROOT] = objects  # last, so that other roots keep their paths
         self._shared = _find_shared(job, context)
         self._has_teams = job.topology.processes > 1
         # Validation may use a copy of the loss on a device.

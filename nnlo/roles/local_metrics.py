@@ -22,7 +22,7 @@ _IS_DISTRIBUTED = "distributed_available_fn"
 
 
 class _NotDistributed:
-    """Stands in for a metric's `distributed_available_fn`, and says False until `has_ended` is set.
+    """Stands in for a metric's `distributed_available_fn`, and says False until `end` is called.
 
     Copies of the metric share this object, and a pickle has the original function, so neither stays local for good.
     """
@@ -33,6 +33,10 @@ class _NotDistributed:
 
     def __call__(self) -> bool:
         return self.has_ended and self.original()
+
+    def end(self, metric: nn.Module) -> None:
+        self.has_ended = True
+        vars(metric)[_IS_DISTRIBUTED] = self.original
 
     def __deepcopy__(self, memo: dict[int, Any]) -> _NotDistributed:
         return self
@@ -66,22 +70,9 @@ def keep_metrics_local(model: nn.Module, given: Iterable[object], is_group_unask
         if is_group_unasked:
             holders = nn.ModuleList([model, *(value for value in given if isinstance(value, nn.Module))])
             for metric in filter(is_metric, holders.modules()):
-                stack.enter_context(_hide_other_ranks(metric))
+                original = vars(metric).get(_IS_DISTRIBUTED)
+                is_hidden = isinstance(original, _NotDistributed) and not original.has_ended  # by another role
+                if original is not None and not is_hidden:
+                    vars(metric)[_IS_DISTRIBUTED] = stand_in = _NotDistributed(original)
+                    stack.callback(stand_in.end, metric)
         yield
-
-
-@contextmanager
-def _hide_other_ranks(metric: nn.Module) -> Iterator[None]:
-    attributes = vars(metric)
-    original = attributes.get(_IS_DISTRIBUTED)
-    is_hidden = isinstance(original, _NotDistributed) and not original.has_ended  # by another role of this process
-    if original is None or is_hidden:
-        yield
-        return
-    stand_in = _NotDistributed(original)
-    attributes[_IS_DISTRIBUTED] = stand_in
-    try:
-        yield
-    finally:
-        stand_in.has_ended = True
-        attributes[_IS_DISTRIBUTED] = original

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.training.plan.job_plan import JobPlan
 
@@ -12,6 +14,7 @@ NEVER = (1 << 63) - 1
 RUNAWAY_MESSAGE = "generate_data() yields far more than count_data() says: it must return after one epoch"
 
 
+@dataclass(eq=False)
 class SyncPointSchedule:
     """Finds the sync points from the numbers of samples and batches done, so that all ranks agree on them.
 
@@ -27,31 +30,26 @@ class SyncPointSchedule:
         cycles_data: The workers cycle through their data, so that any round may end several epochs.
     """
 
-    def __init__(
-        self,
-        epoch_samples: int,
-        epochs: int,
-        every: int | None,
-        ends_by_steps: bool = False,
-        sampler: SampledEpochs | None = None,
-        cycles_data: bool = False,
-    ) -> None:
-        self._cycles_data = cycles_data
-        self._sampler = sampler
-        self._epoch_samples = epoch_samples
-        self._every = every
-        self._ends_by_steps = ends_by_steps
-        self._batches_at_last = 0
-        self.epochs = NEVER if ends_by_steps else epochs
-        self.epochs_closed = 0
+    epoch_samples: int
+    epochs: int
+    every: int | None
+    ends_by_steps: bool = False
+    sampler: SampledEpochs | None = None
+    cycles_data: bool = False
+    epochs_closed: int = 0
+    _batches_at_last: int = 0
+
+    def __post_init__(self) -> None:
+        if self.ends_by_steps:
+            self.epochs = NEVER
 
     def _count_samples(self, epochs: int) -> int:
-        if self._sampler:
-            return self._sampler.count_samples_before(epochs)
-        return epochs * self._epoch_samples
+        if self.sampler:
+            return self.sampler.count_samples_before(epochs)
+        return epochs * self.epoch_samples
 
     def is_due(self, samples: int, batches: int, finished: bool) -> bool:
-        if self._every is not None and batches // self._every > self._batches_at_last // self._every:
+        if self.every is not None and batches // self.every > self._batches_at_last // self.every:
             return True
         return self._is_epoch_due(samples, finished)
 
@@ -72,16 +70,16 @@ class SyncPointSchedule:
         """
         if not finished:
             second = self.epochs_closed + 2
-            return self._cycles_data and second < self.epochs and samples >= self._count_samples(second)
-        return self._is_epoch_due(samples - (self._epoch_samples if self._ends_by_steps else 1), False)
+            return self.cycles_data and second < self.epochs and samples >= self._count_samples(second)
+        return self._is_epoch_due(samples - (self.epoch_samples if self.ends_by_steps else 1), False)
 
     def has_cut_epoch(self, samples: int) -> bool:
         """Whether a run that ends after a number of steps has closed its last epoch before all its samples."""
-        return self._ends_by_steps and samples < self._count_samples(self.epochs_closed)
+        return self.ends_by_steps and samples < self._count_samples(self.epochs_closed)
 
     def is_runaway(self, samples: int) -> bool:
         """Whether far more samples have come than all epochs should have."""
-        return not self._sampler and samples > _RUNAWAY_FACTOR * self.epochs * self._epoch_samples
+        return not self.sampler and samples > _RUNAWAY_FACTOR * self.epochs * self.epoch_samples
 
     def next_due(self) -> tuple[int, int]:
         """The samples and the batches at which the next sync point is due, unless training finishes before."""
@@ -89,8 +87,8 @@ class SyncPointSchedule:
         samples = batches = NEVER
         if epoch < self.epochs:
             samples = self._count_samples(epoch)
-        if self._every:
-            batches = (self._batches_at_last // self._every + 1) * self._every
+        if self.every:
+            batches = (self._batches_at_last // self.every + 1) * self.every
         return samples, batches
 
     def advance(self, samples: int, batches: int, finished: bool) -> bool:
@@ -98,7 +96,7 @@ class SyncPointSchedule:
         self._batches_at_last = batches
         if not self._is_epoch_due(samples, finished):
             return False
-        if finished and self._ends_by_steps:
+        if finished and self.ends_by_steps:
             self.epochs = self.epochs_closed + 1
         self.epochs_closed = self.epochs if finished else self.epochs_closed + 1
         return True
@@ -120,23 +118,20 @@ class SyncPointSchedule:
         self._batches_at_last = state["batches"]
 
 
+@dataclass(eq=False, kw_only=True)
 class SnapshotSchedule(SyncPointSchedule):
     """A schedule with further sync points for snapshots, which divide each epoch into `snapshots_per_epoch` parts."""
 
-    def __init__(self, epoch_samples: int, job: JobPlan) -> None:
-        super().__init__(
-            epoch_samples, job.epochs, job.validate_every, job.rounds is not None, job.sampler, job.cycles_data
-        )
-        self._parts = job.snapshots_per_epoch
-        self._samples_at_last = 0
+    snapshots_per_epoch: int
+    _samples_at_last: int = 0
 
     def _part(self, samples: int) -> int:
-        return samples * self._parts // self._epoch_samples
+        return samples * self.snapshots_per_epoch // self.epoch_samples
 
     def due_snapshot(self, samples: int) -> float | None:
         """The epoch of the snapshot that is due, with a fraction; None if none is."""
         if self._part(samples) > self._part(self._samples_at_last):
-            return self._part(samples) / self._parts
+            return self._part(samples) / self.snapshots_per_epoch
         return None
 
     def is_validation_due(self, samples: int, batches: int, finished: bool) -> bool:
@@ -148,7 +143,7 @@ class SnapshotSchedule(SyncPointSchedule):
 
     def next_due(self) -> tuple[int, int]:
         samples, batches = super().next_due()
-        next_snapshot = -(-(self._part(self._samples_at_last) + 1) * self._epoch_samples // self._parts)
+        next_snapshot = -(-(self._part(self._samples_at_last) + 1) * self.epoch_samples // self.snapshots_per_epoch)
         return min(samples, next_snapshot), batches
 
     def advance(self, samples: int, batches: int, finished: bool) -> bool:
@@ -160,13 +155,12 @@ class SnapshotSchedule(SyncPointSchedule):
 
     def load_state_dict(self, state: dict[str, int]) -> None:
         super().load_state_dict(state)
-        self._samples_at_last = state.get("samples", self.epochs_closed * self._epoch_samples)
+        self._samples_at_last = state.get("samples", self.epochs_closed * self.epoch_samples)
 
 
 def schedule_sync_points(job: JobPlan, epoch_samples: int) -> SyncPointSchedule:
     """The sync points of a job."""
+    arguments = (epoch_samples, job.epochs, job.validate_every, job.rounds is not None, job.sampler, job.cycles_data)
     if job.snapshots_per_epoch:
-        return SnapshotSchedule(epoch_samples, job)
-    return SyncPointSchedule(
-        epoch_samples, job.epochs, job.validate_every, job.rounds is not None, job.sampler, job.cycles_data
-    )
+        return SnapshotSchedule(*arguments, snapshots_per_epoch=job.snapshots_per_epoch)
+    return SyncPointSchedule(*arguments)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
 from operator import add
 from typing import Any, NamedTuple, Protocol
 
@@ -62,7 +63,9 @@ class StepRecorder:
             batches = [updates] if self.splits_batches else [[update] for update in updates]
             updates = [update for parts in batches for update in self._weigh_summed_numbers(parts)]
         if self.counts_samples:
-            updates = self._count_by_samples(updates)
+            samples = sum(update.info.samples for update in updates)
+            scaled = count_step_by_samples(self._recorder.metric_names, [update.sums for update in updates], samples)
+            updates = [update._replace(sums=sums) for update, sums in zip(updates, scaled, strict=True)]
         for update in updates:
             peer, _, staleness, samples = update.info
             self._recorder.record_update(peer, samples, update.sums, staleness, update.header.busy_us * 1e-6)
@@ -78,11 +81,6 @@ class StepRecorder:
         names = self._recorder.metric_names
         weighted = weigh_summed_numbers(names, self.summed_numbers, [part.sums for part in parts], samples)
         return [part._replace(sums=sums) for part, sums in zip(parts, weighted, strict=True)]
-
-    def _count_by_samples(self, updates: Sequence[ReceivedUpdate]) -> list[ReceivedUpdate]:
-        samples = sum(update.info.samples for update in updates)
-        scaled = count_step_by_samples(self._recorder.metric_names, [update.sums for update in updates], samples)
-        return [update._replace(sums=sums) for update, sums in zip(updates, scaled, strict=True)]
 
     def _count_step(self, step: int) -> None:
         self._recorder.record_step()
@@ -100,6 +98,7 @@ class StepRecorder:
         return self._recorder.step_logs(position, samples, sums)
 
 
+@dataclass(eq=False)
 class UpdateFilter:
     """Rejects updates that hold inf or nan or are too stale, and counts them.
 
@@ -113,22 +112,19 @@ class UpdateFilter:
         failure: The reason to end the job, once there is one.
     """
 
-    def __init__(
-        self, recorder: EpochRecorder, max_in_a_row: int, rate_flag: str, rank_in_job: Callable[[int], int]
-    ) -> None:
-        self._rank_in_job = rank_in_job
-        self._recorder = recorder
-        self._max_in_a_row = max_in_a_row
-        self._rate_flag = rate_flag
-        self._in_a_row = 0
-        self._non_finite = 0
-        self.failure: str | None = None
+    recorder: EpochRecorder
+    max_in_a_row: int
+    rate_flag: str
+    rank_in_job: Callable[[int], int]
+    failure: str | None = None
+    _in_a_row: int = 0
+    _non_finite: int = 0
 
     def admit(self, update: ReceivedUpdate, is_fresh: Callable[[UpdateInfo], bool]) -> bool:
         """Decide whether an update is applied, and record why if it is not."""
         info, header, _, _ = update
         if header.flags & Flag.UNREAD:
-            self._recorder.record_skipped(info.sender, header.samples)
+            self.recorder.record_skipped(info.sender, header.samples)
             return False
         if header.flags & Flag.NON_FINITE:
             self.record_non_finite(info.sender, header.samples)
@@ -138,7 +134,7 @@ class UpdateFilter:
         self._in_a_row = 0
         if is_fresh(info):
             return True
-        self._recorder.record_late(info.sender, header.samples, header.busy_us * 1e-6)
+        self.recorder.record_late(info.sender, header.samples, header.busy_us * 1e-6)
         return False
 
     def record_finite(self) -> None:
@@ -146,7 +142,7 @@ class UpdateFilter:
         self._in_a_row = 0
 
     def record_non_finite(self, peer: int, samples: int) -> None:
-        self._recorder.record_refused(peer, samples)
+        self.recorder.record_refused(peer, samples)
         self._count_non_finite(peer)
 
     def record_non_finite_sum(self, samples: Mapping[int, int], counts: bool) -> None:
@@ -157,7 +153,7 @@ class UpdateFilter:
             counts: Whether that counts as a non-finite update, since no other of its round has.
         """
         for peer, count in samples.items():
-            self._recorder.record_refused(peer, count)
+            self.recorder.record_refused(peer, count)
         if counts:
             self._count_non_finite(max(samples))
 
@@ -166,15 +162,15 @@ class UpdateFilter:
         self._non_finite += 1
         if self._non_finite.bit_count() == 1:  # only the 1st, 2nd, 4th, 8th, ..., not to flood the log
             LOG.warning("%s: %d until now", self._describe_one(peer), self._non_finite)
-        if self._in_a_row == self._max_in_a_row:
+        if self._in_a_row == self.max_in_a_row:
             self.failure = f"{self._describe_row(peer)}, or look for such values in the data"
 
     def _describe_one(self, peer: int) -> str:
-        return f"an update of rank {self._rank_in_job(peer)} is inf or nan and refused"
+        return f"an update of rank {self.rank_in_job(peer)} is inf or nan and refused"
 
     def _describe_row(self, peer: int) -> str:
-        rank = self._rank_in_job(peer)
-        return f"{self._in_a_row} updates in a row were inf or nan, the last from rank {rank}: lower {self._rate_flag}"
+        rank = self.rank_in_job(peer)
+        return f"{self._in_a_row} updates in a row were inf or nan, the last from rank {rank}: lower {self.rate_flag}"
 
     def state_dict(self) -> dict[str, int]:
         return {"in_a_row": self._in_a_row, "bad": self._non_finite}

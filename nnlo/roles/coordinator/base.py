@@ -145,8 +145,7 @@ class Coordinator(ABC):
         if callbacks.may_change_steps:
             self._step_recorder.around_hooks = self.controller.attributes.watch
         if every := job.config.observation.log_every:
-            arguments = (every, this, self._epoch_samples, history, callbacks)
-            self._step_recorder.step_log = parts.step_log(*arguments)
+            self._step_recorder.step_log = parts.step_log(every, this, self._epoch_samples, history, callbacks)
         self.validation = parts.validation(
             transport, job, context, self.recorder, callbacks, stop_request, history, self.controller
         )
@@ -227,7 +226,11 @@ class Coordinator(ABC):
         self.controller.log_monitors()
         self.controller.publish()
         if self._restored and not self.job.kind.is_loop:  # whose first worker knows the rate
-            self._announce_resume(self._restored)
+            rate = self.controller.find_rate(self._lr_samples())
+            if self._rate_schedule:
+                rate = self._rate_schedule(self._count_optimizer_steps())
+            place = self._restored.describe_place(self._restored.rounds)
+            announce(describe_resume(place, self._restored.master.rate, rate), self.job.config.verbose)
         self.checkpointer.report_start(self.describe_progress())
         await self._serve()
         await self.checkpointer.wait_until_written()
@@ -236,13 +239,6 @@ class Coordinator(ABC):
         self.validation.model.copy_from(self.arena)
         if self.failure is None:
             self._message_order.finish(self.arena)
-
-    def _announce_resume(self, restored: RestoredCheckpoint) -> None:
-        rate = self.controller.find_rate(self._lr_samples())
-        if self._rate_schedule:
-            rate = self._rate_schedule(self._count_optimizer_steps())
-        place = restored.describe_place(restored.rounds)
-        announce(describe_resume(place, restored.master.rate, rate), self.job.config.verbose)
 
     def _end_step(self, is_applied: bool) -> None:
         """After a step of a stepwise training, update the moving average and the controller.

@@ -91,7 +91,10 @@ class TrainingController:
         if self._saved_start:
             self.idle.start_from(self._saved_start)  # before a scheduler copies the rates
         self.schedulers = build_schedulers(job, context, self.idle)
-        self._scheduler_states = _track_schedulers(job, self.schedulers)
+        with user_code("scheduler, state_dict"):
+            self._scheduler_states = [SchedulerState(config.scheduler) for config in self.schedulers]
+            if job.config.checkpoints.checkpoint:  # a state that no checkpoint can hold fails here, early
+                serialize([state.state_dict() for state in self._scheduler_states])
         self._schedule: Tree | None = None  # as it is before the training
         has_step_scheduler = any(config.interval == "step" for config in self.schedulers)
         self.has_step_schedule = has_step_scheduler or job.config.schedule.is_user_code
@@ -547,15 +550,6 @@ def build_schedulers(job: JobPlan, context: RankContext, idle: IdleOptimizer) ->
     for config in configs:
         config.monitor = _find_monitor(job, context, config) if config.is_plateau else None
     return configs
-
-
-def _track_schedulers(job: JobPlan, schedulers: list[SchedulerConfig]) -> list[SchedulerState]:
-    """Return the objects that save and load the schedulers. A state that no checkpoint can hold fails here, early."""
-    with user_code("scheduler, state_dict"):
-        states = [SchedulerState(config.scheduler) for config in schedulers]
-        if job.config.checkpoints.checkpoint:
-            serialize([state.state_dict() for state in states])
-    return states
 
 
 def _find_monitor(job: JobPlan, context: RankContext, config: SchedulerConfig) -> str:
