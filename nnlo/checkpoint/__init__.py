@@ -34,7 +34,7 @@ Reading: the job may differ from the saved run, so rules say what must agree, wh
    to the saved step. `optim/use.py` tells an edited rate from a rate that a training has left behind.
 7. After `on_train_begin`, `state.load_callback_states` gives each callback its saved state.
 8. `old_scores.review_old_scores` forgets the scores of another metric, and validates the best weights once more.
-9. `send_states` (`roles/peers/coordinator.py`; with a server, `roles/server/checkpoints.py`) sends each worker its
+9. `send_states` (`roles/peers/coordinator.py`; with a server, `Master._resume`) sends each worker its
    remaining batches and its state, which a peer loads in `_receive_saved_state`: the state of its optimizer and its
    random generators. The number of workers may have changed. The workers then take the first step.
 
