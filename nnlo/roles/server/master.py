@@ -109,10 +109,9 @@ class Master(Coordinator):
         else:
             wire = WireFormat.for_worker(job, plan, context.layout)
         init = job.init_context(0, job.topology.workers, context.layout, context.optimized)
-        if context.shared:
-            return MasterStore(job.server, plan, wire, init, transport.alloc, context.shared.weights)
-        device = context.device if job.config.devices.master_gpu else HOST
-        return MasterStore(job.server, plan, wire, init, transport.alloc, device=device)
+        shared_weights = context.shared.weights if context.shared else None
+        device = context.device if job.config.devices.master_gpu and not context.shared else HOST
+        return MasterStore(job.server, plan, wire, init, transport.alloc, shared_weights, device)
 
     @property
     def arena(self) -> Arena:
