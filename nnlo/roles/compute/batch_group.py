@@ -25,7 +25,6 @@ from nnlo.roles.compute.device_reducers import BufferSum
 from nnlo.roles.compute.engine import GradientEngine
 from nnlo.roles.compute.reducers import Exchange, Reducer, Sum, wait_for
 from nnlo.roles.compute.stats import RoundStats, StatsAllGather, StatsWithBuffers
-from nnlo.tensors.flat import Arena
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 
 
@@ -35,7 +34,6 @@ class BatchGroup:
     Args:
         ranks: These ranks. If one is lost, the others form a new `BatchGroup`.
         engine: Runs the step on this rank's part.
-        arena: Holds the model's buffers.
         link: Sums tensors on a device or by torch.distributed; None if `ranks` sums them on the CPU.
         cut: Divides each batch; None if each rank has a batch of its own.
         shares: A number for each rank, to which its part of a batch is proportional.
@@ -58,7 +56,6 @@ class BatchGroup:
         self,
         ranks: CollectiveTransport,
         engine: GradientEngine,
-        arena: Arena,
         link: DeviceLink | None,
         cut: BatchCut | None,
         shares: Shares,
@@ -66,7 +63,7 @@ class BatchGroup:
         self.ranks = ranks
         self.link = link
         self._engine = engine
-        self._arena = arena
+        self._arena = engine.arena
         self._cut = cut
         layout = engine.flat.layout
         # The parts of a batch change the running statistics once, and separate batches one after the other.

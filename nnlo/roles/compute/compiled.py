@@ -81,10 +81,7 @@ class CompiledGradient(BatchGradient):
     @contextmanager
     def _compiling(self, samples: int | None) -> Iterator[None]:
         is_short = samples is not None and samples < self._least_samples
-        if is_short:
-            self.step.module, self.step.loss = self._plain
-        else:
-            self.step.module, self.step.loss = self._compiled
+        self.step.module, self.step.loss = self._plain if is_short else self._compiled
         try:
             yield
         except Exception as error:

@@ -57,8 +57,8 @@ _DIFFERENT = (
 #: Batches are computed whole for good if so many steps have passed, and no trial has vouched for any form.
 _MOST_UNTRIED = 4
 #: The user is warned once so many single batches have been computed whole, if they are at least this share of all.
-_WARNED_BATCHES = 8
-_WARNED_SHARE = 0.1
+WARNED_BATCHES = 8
+WARNED_SHARE = 0.1
 
 
 class LateGather(TrainingError):
@@ -243,7 +243,7 @@ class DivisionGuard:
         self._started = None
         if self._calls.sequel is Sequel.WHOLE:
             self._whole_steps += 1
-            is_frequent = self._whole_steps >= max(_WARNED_BATCHES, _WARNED_SHARE * self._steps)
+            is_frequent = self._whole_steps >= max(WARNED_BATCHES, WARNED_SHARE * self._steps)
             if is_frequent and not self._has_warned and self._is_first:
                 LOG.warning("%d of %d batches were computed whole, since %s", self._whole_steps, self._steps, reason)
             self._has_warned |= is_frequent

@@ -7,7 +7,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import torch
@@ -148,9 +148,6 @@ class GradientEngine:
     All tensors that it is given are on `context.device`. It sends each batch there while the one before is computed.
 
     Args:
-        transport: This rank's group.
-        job: The job.
-        context: This rank's model and data.
         x: The memory of the model's weights, shape (n,).
         gradient: The memory of its gradient, shape (n,).
         arena: Holds the model's float buffers.
@@ -179,6 +176,7 @@ class GradientEngine:
     ) -> None:
         self._transport = transport
         self.gradient = gradient
+        self.arena = arena
         self.metric_sums = metric_sums
         self._device = context.device
         self._staging = None if context.device == HOST else Staging(context.device)
@@ -198,9 +196,11 @@ class GradientEngine:
         self._accumulation: AccumulationPlan | None = None
         self._step = self._prepare_step(job, context)
         self._has_whole_batches = job.batch_parts == 1
+        warn_once = cache(partial(LOG.warning, "%s"))  # of each text
+        self._warn: Callable[[str], None] = warn_once if context.local_state.warns else lambda text: None
         self._joiner: LossJoiner | None = None
         if job.loss_rule.gathers and not self._has_whole_batches:
-            self._joiner = LossJoiner(job.loss_rule, self.batch_gradient.step.loss, context.local_state.warns)
+            self._joiner = LossJoiner(job.loss_rule, self.batch_gradient.step.loss, self._warn)
             self.batch_gradient.step.complete = self._joiner
         self._guard: DivisionGuard | None = None
         self._taken = EMPTY_PART
@@ -208,9 +208,10 @@ class GradientEngine:
         self._weighs_terms = job.loss_rule.weighs_terms and not self._has_whole_batches
         if self._weighs_terms or context.late_trial:
             self._guard = DivisionGuard(job, context, self.batch_gradient.step.loss)
-        if self._weighs_terms:
-            assert self._guard is not None
-            self.batch_gradient.step.complete = self._guard.complete
+            if self._weighs_terms:
+                self.batch_gradient.step.complete = self._guard.complete
+        #: Whether the workers meet between the forward and the backward pass, where they may give up their parts.
+        self._may_replace_parts = self._joiner is not None or self._weighs_terms
         self.saved_buffers = arena.buffers.clone()
         has_micro_batches = bool(job.loss.step.micro_batching or job.config.ranks.micro_batch)
         self.norms = NormTracker(self.flat, has_micro_batches) if context.layout.norms else None
@@ -268,11 +269,6 @@ class GradientEngine:
         return self.batch_gradient.step.batch_weight
 
     @property
-    def _may_replace_parts(self) -> bool:
-        """Whether the workers meet between the forward and the backward pass, where they may give up their parts."""
-        return self._joiner is not None or self._weighs_terms
-
-    @property
     def has_batches(self) -> bool:
         return bool(self.prefetcher.spans)
 
@@ -315,7 +311,7 @@ class GradientEngine:
             self.norms.begin()
         self._check_constants()
         if self._progress:
-            self._progress.begin_update()
+            self._progress.heartbeats.postpone()  # rank 0 has just heard of this worker
         span = self.prefetcher.spans[0]
         result = ComputeResult(span.epoch, span.first)
         limit = max_batches if refill else min(max_batches, span.count)
@@ -324,8 +320,8 @@ class GradientEngine:
             self._watchdog.begin()
             if refill:
                 refill()
-            if result.count and await self._ends_update():
-                break
+            if result.count and self._skips_bad_batches and (ahead := await self.prefetcher.peek()) and ahead.fault:
+                break  # a batch that cannot be read is an update of its own
             batch = await self._next_batch()
             if batch is None:
                 result.exhausted = True
@@ -395,10 +391,6 @@ class GradientEngine:
         """A context in which the device may wait for other workers, which does not count as its own time."""
         return self.device_timer.waiting() if self.device_timer else nullcontext()
 
-    async def _ends_update(self) -> bool:
-        """Whether the next batch must not join those that have been computed for this update."""
-        return bool(self._skips_bad_batches and (ahead := await self.prefetcher.peek()) and ahead.fault)
-
     async def _next_batch(self) -> Batch | None:
         return await self.prefetcher.next()
 
@@ -430,8 +422,11 @@ class GradientEngine:
             self._accumulation.first_row = batch.first_row
         if self._is_deterministic:
             restart_rnn_dropout(self._device)
-        if not batch.samples:
-            await self._skip_part()
+        if not batch.samples:  # it still takes part in what the other workers exchange within the batch
+            if self._joiner:
+                await self._wait(self.calls.follow_one)
+            elif self._weighs_terms and self._guard and not self._guard.defers:
+                await self._wait(self.calls.follow_comparisons)
         elif self._joiner:
             return await self._compute_with_loss_of_all(self._joiner, batch, before, after)
         elif self._weighs_terms:
@@ -443,13 +438,6 @@ class GradientEngine:
     def _run(self, work: Callable[[], T], samples: int) -> Awaitable[T]:
         """Run `work`, a step on `samples` samples. With 0 samples, it continues a step that has begun."""
         return self._transport.compute(work, samples) if samples else _continue_step(work)
-
-    async def _skip_part(self) -> None:
-        """Take part in what the other workers exchange within a batch that has no samples for this worker."""
-        if self._joiner:
-            await self._wait(self.calls.follow_one)
-        elif self._weighs_terms and self._guard and not self._guard.defers:
-            await self._wait(self.calls.follow_comparisons)
 
     async def _compute_with_loss_of_all(
         self, joiner: LossJoiner, part: Batch, before: BatchHook, after: BatchHook
@@ -471,18 +459,23 @@ class GradientEngine:
         """Compute a part whose loss counts term by term; returns the samples that count as this rank's.
 
         The forward pass is given up if its loss has a new form. After a trial of that form it is repeated, or else the
-        batch is computed whole, as for parts that cannot be joined.
+        batch is computed whole, as for parts that cannot be joined. If the guard `defers`, the part is computed as if
+        all losses were usual, which `take_back_if_unusual` finds out later.
         """
         guard = self._guard
         assert guard is not None
-        if guard.defers:
-            return await self._compute_unchecked(guard, part, before, after)
+        if guard.defers and part is not self._taken:  # the whole batch
+            await self._run(partial(self._forward_backward, part, before, after), part.samples)
+            return part
         while True:
             undo = self._prepare_undoing()
+            self._undo_step = undo if guard.defers else None
             guard.begin(part)
             with suppress(PartGivenUp):
                 await self._compute_in_halves(part, before, after, self._compare_terms)
                 return part
+            if guard.defers:
+                return EMPTY_PART
             undo()
             if self.calls.sequel is Sequel.TRY:
                 await self._wait(partial(guard.try_form, self._try_division), "setup")
@@ -491,23 +484,13 @@ class GradientEngine:
             if self.calls.sequel is not Sequel.TRY:
                 return await self._compute_replaced(part, before, after)
 
-    async def _compute_unchecked(self, guard: DivisionGuard, part: Batch, before: BatchHook, after: BatchHook) -> Batch:
-        """Compute a part as if all losses were usual, which `take_back_if_unusual` finds out later."""
-        if part is not self._taken:  # the whole batch
-            await self._run(partial(self._forward_backward, part, before, after), part.samples)
-            return part
-        self._undo_step = self._prepare_undoing()
-        guard.begin(part)
-        with suppress(PartGivenUp):
-            await self._compute_in_halves(part, before, after, self._defer_terms)
-            return part
-        return EMPTY_PART
-
-    async def _defer_terms(self, start: Awaitable[StepResult], samples: int) -> None:
+    async def _compare_terms(self, start: Awaitable[StepResult], samples: int) -> None:
         assert self._guard is not None
         with suppress(LateGather):
             await start
-        if not self._guard.defer():
+        if not self._guard.defers:
+            await self._wait(self._guard.compare)
+        elif not self._guard.defer():
             raise PartGivenUp
 
     def defer_comparisons(self) -> None:
@@ -520,11 +503,6 @@ class GradientEngine:
         """That of the last batch, for the round's statistics."""
         return self._guard.digest if self._guard else ANY_DIGEST
 
-    def _forget_loss(self) -> None:
-        """Say that the part that was computed last has been given up."""
-        if self._guard:
-            self._guard.forget()
-
     def take_back_if_unusual(self, digests: Iterable[float]) -> bool:
         """Given each worker's `loss_digest`, return whether the last batch has been undone, to be computed again."""
         if not (self._guard and self._guard.defers) or are_usual(digests):
@@ -534,12 +512,6 @@ class GradientEngine:
             self._undo_step()
         self.prefetcher.put_back(self._guard.rewind() if self._undo_step else self._taken)
         return True
-
-    async def _compare_terms(self, start: Awaitable[StepResult], samples: int) -> None:
-        assert self._guard is not None
-        with suppress(LateGather):
-            await start
-        await self._wait(self._guard.compare)
 
     def _prepare_undoing(self) -> Callable[[], None]:
         """Return a function that gives up the step that begins now, and puts the buffers back."""
@@ -586,11 +558,10 @@ class GradientEngine:
         x, y = self._inputs(batch)
         sums = torch.zeros_like(self.metric_sums)
         with self.flat.track_parameters():
-            await meet(self._run(partial(self._start_step, x, y, batch.samples), batch.samples), batch.samples)
+            forward = partial(self._call_step, self._start_step, x, y, batch.samples)
+            await meet(self._run(forward, batch.samples), batch.samples)
             self._loss = await self._run(partial(self._run_step, x, y, sums, batch.samples), 0)
-        weight = self._settle(sums, batch.samples)
-        self.metric_sums.add_(sums)
-        after(weight)
+        after(self._settle(sums, batch.samples))
 
     async def _gather_rows(self, joiner: LossJoiner, start: Awaitable[StepResult], samples: int) -> None:
         """Between the forward pass and the loss, get the outputs and labels of the other workers."""
@@ -641,17 +612,12 @@ class GradientEngine:
             x, y = self._inputs(batch)
             with self.flat.track_parameters():
                 self._loss = self._run_step(x, y, sums, batch.samples)
-            weight = self._settle(sums, batch.samples)
-            self.metric_sums.add_(sums)
-            after(weight)
+            after(self._settle(sums, batch.samples))
 
     def _start_step(self, x: Any, y: Any, samples: int) -> StepResult:
         self._lists.batches.note((x, y), samples)
-        return self._call_step(self._start_and_read if self._weighs_terms else self.batch_gradient.start, x, y, samples)
-
-    def _start_and_read(self, x: Any, y: Any, samples: int) -> StepResult:
-        assert self._guard is not None
-        return self._guard.read(self.batch_gradient.start(x, y, samples))
+        result = self.batch_gradient.start(x, y, samples)
+        return self._guard.read(result) if self._guard and self._weighs_terms else result
 
     def _run_step(self, x: Any, y: Any, sums: Tensor, samples: int) -> Tensor:
         return self._call_step(self._step, x, y, sums, samples)
@@ -671,7 +637,8 @@ class GradientEngine:
         return None
 
     def _settle(self, sums: Tensor, samples: int) -> float:
-        """The weight in means of the gradient just computed; a mean over nothing gets zeros as its gradient."""
+        """Add a batch's `sums`, and return its weight in means; a mean over nothing gets zeros as its gradient."""
+        self.metric_sums.add_(sums)
         if self._staging and isinstance(self._step, BatchGradient):
             self.missing.note(self._step.missing)
         if self._weight_index is None:
@@ -757,18 +724,14 @@ class _ClosureProgress:
 
     def __init__(self, transport: Transport, watchdog: Watchdog, stall_timeout: float) -> None:
         self._watchdog = watchdog
-        self._heartbeats = HeartbeatSender(transport, stall_timeout)
+        self.heartbeats = HeartbeatSender(transport, stall_timeout)
         self._role_thread = threading.current_thread()
-
-    def begin_update(self) -> None:
-        """Rank 0 has just heard of this worker, so a short update needs no heartbeat."""
-        self._heartbeats.postpone()
 
     def note(self) -> None:
         """Call this after each evaluation. A `StepThread` sends nothing: its role does, whenever the step waits."""
         self._watchdog.restart_timers()
         if threading.current_thread() is self._role_thread:
-            self._heartbeats.send_if_due()
+            self.heartbeats.send_if_due()
 
     def make_hook(self) -> Callable[[], None]:
         """Return a weak `note` for optimizers, which may outlive the training and must not keep its shared memory."""

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NoReturn
 
 from torch import OutOfMemoryError, Tensor
 
 from nnlo.errors import TrainingError, describe_error
-from nnlo.logs import LOG
 from nnlo.model.batch_step import StepResult
 from nnlo.model.global_batch.gathered_loss import LossRule, describe_shapes, join_result, list_loss_rows
 from nnlo.model.global_batch.token_padding import pad_parts
@@ -45,11 +44,10 @@ class LossJoiner:
         is_alone: Whether this worker has all samples of that batch, so that there is nothing to join.
     """
 
-    def __init__(self, rule: LossRule, loss: Loss, warns: bool) -> None:
+    def __init__(self, rule: LossRule, loss: Loss, warn: Callable[[str], None]) -> None:
         self._rule = rule
         self._loss = loss
-        self._warns = warns
-        self._given: set[str] = set()
+        self._warn = warn
         self._has_given_up = False
         self.most_bytes = rule.most_bytes
         self.parts: Parts | None = None
@@ -96,8 +94,3 @@ class LossJoiner:
             self._warn(f"one worker computes some batches whole, since {reason}; {FOR_MEAN}")
         self._has_given_up = True
         raise UnjoinableParts(reason)
-
-    def _warn(self, text: str) -> None:
-        if self._warns and text not in self._given:
-            self._given.add(text)
-            LOG.warning("%s", text)

@@ -16,7 +16,6 @@ from nnlo.adapter import adapter_of
 from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.data.loader import Batch
 from nnlo.errors import TrainingError
-from nnlo.logs import LOG
 from nnlo.model import BatchGradient
 from nnlo.model.global_batch.backflow import Backflow, join_with_gradients, stop_nan
 from nnlo.model.global_batch.step_group import list_warnings, read_part
@@ -74,8 +73,6 @@ class PausingEngine(GradientEngine):
         self._torch_group = context.torch_group
         self._shared_weight = 0.0
         self._derivative_pass: int | None = None  # the last backward pass in which a gather has taken a plain sum
-        self._warns = context.local_state.warns
-        self._warnings: set[str] = set()
         self._rule = job.loss_rule
         self._syncs_norms = context.plan.syncs_norms
         includes_plain = job.syncs_plain_norms
@@ -191,7 +188,7 @@ class PausingEngine(GradientEngine):
     def _share_weight(self, loss: Tensor) -> Tensor:
         weight = self.batch_gradient.step.batch_weight or 0.0
         own = torch.tensor([weight, self.step_samples], dtype=torch.float64, device="cpu")
-        total_weight, total_samples = self._call(WEIGHTS, own).tolist()
+        total_weight, total_samples = self.add_up(WEIGHTS, own).tolist()
         self._shared_weight = total_weight * self.step_samples / total_samples
         divisor = self.batch_gradient.step.divisor
         if not (divisor and self._shared_weight):
@@ -211,16 +208,13 @@ class PausingEngine(GradientEngine):
         return bool(self.step_samples)
 
     def add_up(self, layer: float, vector: Tensor) -> Tensor:
-        return self._call(layer, vector)
+        return self.wait_for(partial(self.calls.add_up, layer, vector), is_device_idle=True)
 
     def add_up_gradients(self, layer: int, vector: Tensor) -> Tensor:
         if read_backward_pass() == self._derivative_pass:  # its gradients have the same scale on all workers
-            return self._call(-layer, vector)
+            return self.add_up(-layer, vector)
         # Each worker's gradient is later multiplied by its share of the samples, and so must be this part of it.
-        return self._call(-layer, vector * self.step_samples) / (self.step_samples or 1)
-
-    def _call(self, call: float, vector: Tensor) -> Tensor:
-        return self.wait_for(partial(self.calls.add_up, call, vector), is_device_idle=True)
+        return self.add_up(-layer, vector * self.step_samples) / (self.step_samples or 1)
 
     def _gather(self, value: Any) -> Joined | None:
         if self._has_whole_batches:
@@ -260,11 +254,6 @@ class PausingEngine(GradientEngine):
         exchange = partial(self.calls.exchange_gradients, rows.cpu(), flags, scale)
         received, flags = self.wait_for(exchange, is_device_idle=True)
         return upload(received, rows.device), flags
-
-    def _warn(self, text: str) -> None:
-        if self._warns and text not in self._warnings:
-            self._warnings.add(text)
-            LOG.warning("%s", text)
 
     def _is_training(self) -> bool:
         """A step with optimizers of its own trains by any `backward()`, and micro-batches do so within the step."""

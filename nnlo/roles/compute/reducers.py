@@ -28,6 +28,7 @@ from nnlo.compress import Compressor
 from nnlo.roles.compute.buckets import Buckets, BucketSource
 from nnlo.roles.compute.device_link import DeviceLink
 from nnlo.roles.compute.stats import RoundStats, StatsAllGather, StatsInLastCall
+from nnlo.storage.serialize import Tree, deserialize, serialize
 from nnlo.tensors.flat import Layout, is_all_finite
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 
@@ -285,3 +286,26 @@ async def wait_for(transport: Transport, operation: Waitable) -> None:
     """Wait until a send or a collective is complete, unless it is already."""
     if not operation.ready:
         await transport.wait([operation])
+
+
+async def barrier(ranks: CollectiveTransport) -> None:
+    table = torch.zeros(ranks.size, 1, device="cpu")
+    await wait_for(ranks, ranks.all_gather(table.new_zeros(1), table))
+
+
+async def broadcast_in_pieces(ranks: CollectiveTransport, message: Tensor, root: int) -> None:
+    for index, piece in enumerate(torch.split(message, PIECE_BYTES)):
+        if index:  # shared memory can then reuse the room of the piece before
+            await barrier(ranks)
+        await wait_for(ranks, ranks.broadcast(piece, root))
+
+
+async def share_tree(ranks: CollectiveTransport, tree: Tree, root: int) -> Tree:
+    """Return the `tree` of the rank `root` on all ranks. Unlike `broadcast_tree`, this is for use during training."""
+    is_root = ranks.rank == root
+    own = bytearray(serialize(tree) if is_root else b"")
+    size = torch.tensor([len(own)], device="cpu")
+    await broadcast_in_pieces(ranks, size, root)
+    message = own if is_root else bytearray(int(size))
+    await broadcast_in_pieces(ranks, torch.frombuffer(message, dtype=torch.uint8), root)
+    return tree if is_root else deserialize(bytes(message), "a worker")

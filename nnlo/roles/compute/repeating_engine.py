@@ -72,11 +72,7 @@ class RepeatingEngine(GradientEngine):
             )
         for index in range(result.count):
             self._watchdog.begin()
-            batch: Batch | None
-            if index < kept:
-                batch = _clone(self._kept[index])
-            else:
-                batch = await self._next_batch()
+            batch = _clone(self._kept[index]) if index < kept else await self._next_batch()
             assert batch is not None
             mark = self._transport.trace.now()
             began = self._transport.clock()

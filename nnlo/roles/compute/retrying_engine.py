@@ -22,19 +22,16 @@ from nnlo.logs import LOG
 from nnlo.model.manual.step import ManualStep
 from nnlo.model.sync_norm import list_norms
 from nnlo.model.sync_norm.layers import FullGraphError
+from nnlo.roles.compute.division_guard import WARNED_BATCHES, WARNED_SHARE
 from nnlo.roles.compute.engine import BatchHook, ComputeResult
 from nnlo.roles.compute.pausing_engine import PausingEngine, T
+from nnlo.roles.compute.reducers import share_tree
 from nnlo.roles.compute.step_calls import CallsDiffer, NormCalls
 from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import RngState
-from nnlo.storage.serialize import deserialize, serialize
 from nnlo.tensors.gather.joining import Joined
 from nnlo.tensors.structure import map_tensors
 from nnlo.training.plan.job_plan import JobPlan
-
-#: The user is warned once so many batches have been computed whole, if they are at least this share of all.
-_WARNED_BATCHES = 8
-_WARNED_SHARE = 0.1
 
 
 class _Start(NamedTuple):
@@ -100,7 +97,8 @@ class RetryingEngine(PausingEngine):
         await self._wait(self._note_difference)
         await self._wait(self.undo_exchange)
         self._restore(start)
-        self._forget_loss()
+        if self._guard:
+            self._guard.forget()
         return await self._compute_whole(batch, before, after)
 
     async def _attempt_in_any_graph(self, batch: Batch, before: BatchHook, after: BatchHook, start: _Start) -> Batch:
@@ -175,37 +173,31 @@ class RetryingEngine(PausingEngine):
         """Give all workers the buffers of the first."""
         counters = self._read_counters()
         for tensor in filter(Tensor.numel, (self.flat.buffers, counters)):
-            tensor.copy_(await self._broadcast(tensor.cpu()))
+            on_host = tensor.cpu()
+            await self._workers.wait([self._workers.broadcast(on_host, 0)])
+            tensor.copy_(on_host)
         self.flat.write_counters(counters)
-
-    async def _broadcast(self, vector: Tensor) -> Tensor:
-        """Overwrite `vector`, which is on the host, with that of the first worker."""
-        await self._workers.wait([self._workers.broadcast(vector, 0)])
-        return vector
 
     async def _note_difference(self) -> None:
         """Count a batch that is computed whole, and warn once if such batches cost much time."""
         self._whole_batches += 1
-        if self._has_warned or self._whole_batches < max(_WARNED_BATCHES, _WARNED_SHARE * self._batches):
+        if self._has_warned or self._whole_batches < max(WARNED_BATCHES, WARNED_SHARE * self._batches):
             return
         self._has_warned = True
         calls = torch.zeros(self._workers.size, 1, dtype=torch.float64, device="cpu")
         await self._workers.wait([self._workers.all_gather(calls.new_tensor([self.calls.last_call]), calls)])
         if self._workers.rank == 0:
+            number = int(calls.abs().max())  # of a layer, from 1; with 0, the workers have differed in other calls
+            names = {layer: name for name, layer in self.flat.module.named_modules()}
+            name = names.get(self._layers[number - 1]) if number else None
             LOG.warning(
                 "%d of %d batches were computed whole, which is slower than one process, since not all parts reach %s: "
                 "draw random ways within nnlo.same_random(), call a layer also for no rows, and make a loss over no "
                 "labels output.sum() * 0",
                 self._whole_batches,
                 self._batches,
-                self._name_layer(int(calls.abs().max())),
+                f"the BatchNorm layer '{name}'" if name else "the same BatchNorm layers and calls of nnlo.gather()",
             )
-
-    def _name_layer(self, number: int) -> str:
-        """The layer with this number from 1; with 0, the workers have differed in other calls."""
-        names = {layer: name for name, layer in self.flat.module.named_modules()}
-        name = names.get(self._layers[number - 1]) if number else None
-        return f"the BatchNorm layer '{name}'" if name else "the same BatchNorm layers and calls of nnlo.gather()"
 
     async def close(self) -> None:
         self.undo_exchange = _do_nothing
@@ -236,7 +228,8 @@ class RetryingManualEngine(RetryingEngine):
     async def _compute_whole(self, part: Batch, before: BatchHook, after: BatchHook) -> Batch:
         whole = await self.prefetcher.read_whole(part)
         own = RngState()
-        (await self._wait(partial(self._receive_random_state, own))).restore()
+        first = await self._wait(partial(share_tree, self._workers, own.state_dict(with_devices=True), 0))
+        RngState.from_state_dict(first).restore()
         self._is_alone = True
         try:
             await super()._attempt(whole, before, lambda _: None)
@@ -247,15 +240,8 @@ class RetryingManualEngine(RetryingEngine):
         self.metric_sums.mul_(part.samples / whole.samples)  # each worker still counts by its part
         return part
 
-    async def _receive_random_state(self, own: RngState) -> RngState:
-        """The state of the first worker's generators."""
-        data = torch.frombuffer(bytearray(serialize(own.state_dict(with_devices=True))), dtype=torch.uint8)
-        length = await self._broadcast(torch.tensor([len(data)], device="cpu"))
-        data = await self._broadcast(data.new_zeros(int(length)) if self._workers.rank else data)
-        return RngState.from_state_dict(deserialize(data.numpy().tobytes(), "the first worker"))
-
-    def _call(self, call: float, vector: Tensor) -> Tensor:
-        return vector if self._is_alone else super()._call(call, vector)
+    def add_up(self, layer: float, vector: Tensor) -> Tensor:
+        return vector if self._is_alone else super().add_up(layer, vector)
 
     def _gather(self, value: Any) -> Joined | None:
         return None if self._is_alone else super()._gather(value)

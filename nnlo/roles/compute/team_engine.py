@@ -14,7 +14,6 @@ from dataclasses import replace
 from typing import Any
 
 import torch
-from torch import Tensor
 
 from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.comm.messages import Header, Kind
@@ -58,12 +57,12 @@ class TeamGroup(BatchGroup):
 
     samples = missing = 0
 
-    def __init__(self, job: JobPlan, context: RankContext, engine: GradientEngine, arena: Arena) -> None:
+    def __init__(self, job: JobPlan, context: RankContext, engine: GradientEngine) -> None:
         assert context.team is not None
         ranks, torch_group = context.team.ranks, context.team.torch_group
         self._staging = Staging(context.device)
         link = make_link(ranks, self._staging, torch_group)
-        super().__init__(ranks, engine, arena, link, context.train_data.cut, (1,) * ranks.size)
+        super().__init__(ranks, engine, link, context.train_data.cut, (1,) * ranks.size)
         layout = context.optimized.layout
         self.reducer = DeviceMean(link, layout, self.make_buffer_sum()) if link else AllReduceMean(ranks, layout)
         self.stats_gather = StatsAllGather(ranks, len(job.sum_names))
@@ -73,7 +72,7 @@ class TeamGroup(BatchGroup):
         #: The model's tensors, each after its copy on the host. On the CPU, both are the same tensor.
         self._model = [
             (tensor if tensor.is_cpu else torch.zeros_like(tensor, device="cpu"), tensor)
-            for tensor in (engine.flat.vector, arena.buffers, arena.counters)
+            for tensor in (engine.flat.vector, engine.arena.buffers, engine.arena.counters)
             if tensor.numel()
         ]
 
@@ -160,20 +159,11 @@ class TeamGroup(BatchGroup):
 class TeamLeader(GradientEngine):
     """The engine of a team's first rank. To its role, it is the engine of a worker that computes each batch alone."""
 
-    def __init__(
-        self,
-        transport: Transport,
-        job: JobPlan,
-        context: RankContext,
-        x: Tensor,
-        gradient: Tensor,
-        arena: Arena,
-        sums: Tensor,
-    ) -> None:
-        super().__init__(transport, job, context, x, gradient, arena, sums)
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext, *arguments: Any) -> None:
+        super().__init__(transport, job, context, *arguments)
         assert context.team is not None
         self._team = context.team
-        self._group = TeamGroup(job, context, weakref.proxy(self), arena)  # a cycle would hold the engine's memory
+        self._group = TeamGroup(job, context, weakref.proxy(self))  # a cycle would hold the engine's memory
         self._lone_norms = list_norms(context.module, includes_plain=False) if job.whole_reason else []
         self._unannounced: list[BatchSpan] = []  # spans that the members do not know of yet
 
@@ -255,7 +245,7 @@ class TeamMember:
         self._transport = transport
         self._watchdog = context.watchdog
         self._engine = _choose_part_engine(job, context)(transport, job, context, *memory)
-        self._group = TeamGroup(job, context, self._engine, arena)
+        self._group = TeamGroup(job, context, self._engine)
 
     async def run(self) -> None:
         """Serve until the leader stops or a rank of the team is lost."""

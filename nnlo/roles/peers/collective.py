@@ -109,7 +109,7 @@ class CollectiveWorker(PeerWorker):
         engine = self._engine
         #: The engine, if its steps wait for the other workers. The step of a team waits only for the team.
         self._pausing = engine if isinstance(engine, PausingEngine) and not self._job.has_teams else None
-        self._group = BatchGroup(workers, engine, self.model.arena, self._link, self._cut, self.share_policy.shares)
+        self._group = BatchGroup(workers, engine, self._link, self._cut, self.share_policy.shares)
         if self._can_read_late:
             self._results = ResultTable(self.model.metric_sums, MOST_ROUNDS, self.model.staging)
         if isinstance(self._pausing, RetryingEngine):

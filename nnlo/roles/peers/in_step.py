@@ -22,7 +22,7 @@ from nnlo.optim.module_optimizer import ClosureOptimizer
 from nnlo.optim.optimizer_set import MeanRequest, OptimizerSet
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.pausing_engine import PausingEngine
-from nnlo.roles.compute.reducers import Exchange, Sum, wait_for
+from nnlo.roles.compute.reducers import Exchange, Sum, share_tree, wait_for
 from nnlo.roles.compute.repeating_engine import RepeatingEngine
 from nnlo.roles.compute.retrying_engine import RetryingManualEngine
 from nnlo.roles.compute.stats import RoundStats
@@ -249,7 +249,7 @@ class WholeManualWorker(InStepWorker):
         model = self.model
         is_first = self._workers.rank == 0
         own = [model.x, model.split_state()[1]] if is_first else None
-        weights, state = await self._broadcast_tree(own, root=0)
+        weights, state = await share_tree(self._workers, own, root=0)
         if not is_first:
             model.x.copy_(weights)
             load_algorithm_state(model.state, state)

@@ -14,7 +14,6 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from nnlo.algos import InitContext
@@ -28,7 +27,7 @@ from nnlo.model.global_batch.terms.shares import ANY_DIGEST
 from nnlo.model.sync_norm.layers import list_norms, without_process_group
 from nnlo.roles.attributes import AttributeFollower
 from nnlo.roles.compute.engine import ComputeResult
-from nnlo.roles.compute.reducers import PIECE_BYTES, Exchange, wait_for
+from nnlo.roles.compute.reducers import Exchange, barrier, broadcast_in_pieces, share_tree, wait_for
 from nnlo.roles.compute.stats import NO_FULL_REPORT, REQUESTED, SIGNALLED, RoundStats, StatsAllGather
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control, ControlReceiver
@@ -44,7 +43,7 @@ from nnlo.roles.peers.window import Round, WindowPacer, has_windows
 from nnlo.roles.plan import StepKind
 from nnlo.roles.sync_points import schedule_sync_points
 from nnlo.storage.blob_channel import BlobChannel
-from nnlo.storage.serialize import Tree, deserialize, load_algorithm_state, serialize
+from nnlo.storage.serialize import load_algorithm_state
 from nnlo.tensors.flat import Arena
 from nnlo.training.kind import Groups
 from nnlo.training.plan.job_plan import JobPlan
@@ -176,36 +175,16 @@ class PeerWorker(ABC):
             message[-1] = bool(self._control.number)
             for name, values in parts.items():
                 getattr(arena, name).copy_(values)
-        await self._broadcast(message, root=0)
+        await broadcast_in_pieces(self._workers, message, root=0)
         model.staging.upload(model.arena.body, arena.body)
         if message[-1]:
             self._adopt_control(await self._control_receiver.broadcast(self._workers, self._control))
         if average is not None:  # only now, as it may lie where that byte has been
             model.begin_average(average)
         if self._context.torch_group:  # a step that blocks in torch.distributed would keep the broadcast from leaving
-            await self._barrier()
+            await barrier(self._workers)
         model.start()
         self.progress.rounds = 0
-
-    async def _broadcast(self, message: Tensor, root: int) -> None:
-        for index, piece in enumerate(torch.split(message, PIECE_BYTES)):
-            if index:  # shared memory can then reuse the room of the piece before
-                await self._barrier()
-            await wait_for(self._workers, self._workers.broadcast(piece, root))
-
-    async def _broadcast_tree(self, tree: Tree, root: int) -> Tree:
-        """Return the `tree` of the worker `root` on all workers."""
-        is_root = self._workers.rank == root
-        own = bytearray(serialize(tree) if is_root else b"")
-        size = torch.tensor([len(own)], device="cpu")
-        await self._broadcast(size, root)
-        message = own if is_root else bytearray(int(size))
-        await self._broadcast(torch.frombuffer(message, dtype=torch.uint8), root)
-        return tree if is_root else deserialize(bytes(message), "a worker")
-
-    async def _barrier(self) -> None:
-        table = torch.zeros(self._workers.size, 1, device="cpu")
-        await wait_for(self._workers, self._workers.all_gather(table.new_zeros(1), table))
 
     def _adopt_control(self, control: Control) -> None:
         self._control = control
@@ -418,7 +397,7 @@ class PeerWorker(ABC):
             await self._update_resting_models()
         needs_weights |= self._job.kind.is_loop or not has_windows(self._job, self.transport)
         if needs_weights:  # rank 0 counts the last round at once, so all workers must have completed it
-            await self._barrier()
+            await barrier(self._workers)
         received = await self._ask_rank_zero(self._reporter, window, needs_weights) if self._reporter else None
         if received and received.has_control:
             self._control = await self._control_receiver.receive()
@@ -440,7 +419,8 @@ class PeerWorker(ABC):
         samples = [worker.samples for worker in self.progress.stats]
         root = samples.index(max(samples))
         local_state = self._context.local_state
-        changes = await self._broadcast_tree(local_state.state_dict() if self._workers.rank == root else None, root)
+        own = local_state.state_dict() if self._workers.rank == root else None
+        changes = await share_tree(self._workers, own, root)
         if changes and not samples[self._workers.rank]:
             local_state.load_state_dict(changes)
 
@@ -452,7 +432,7 @@ class PeerWorker(ABC):
         The next collective of torch.distributed could block that worker, and the coordinator with it.
         """
         if count_group_ranks() and self._job.config.ranks.master_trains:
-            await self._barrier()
+            await barrier(self._workers)
 
     async def _state_dict(self) -> dict[str, Any]:
         """This worker's part of a checkpoint: all that the next round depends on, except rank 0's weights.
