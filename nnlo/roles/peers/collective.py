@@ -19,7 +19,7 @@ worker gets only the gradients of its own rows. With one gather and a short grad
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Sequence
 from dataclasses import replace
 from functools import cached_property
 from typing import Any
@@ -28,8 +28,7 @@ import torch
 from torch import Tensor
 
 from nnlo.algos.allreduce import Allreduce
-from nnlo.algos.base import Algorithm, SlicewiseMerge, Update
-from nnlo.comm.base import CollectiveTransport
+from nnlo.algos.base import Algorithm, SlicewiseMerge
 from nnlo.comm.messages import Flag
 from nnlo.comm.sum_sizes import choose_bucket_bytes
 from nnlo.compress import Codec, Compressor, Reduction
@@ -41,7 +40,7 @@ from nnlo.model.metric_sums import update_weight
 from nnlo.observer import Observer
 from nnlo.roles.compute.batch_group import BatchGroup
 from nnlo.roles.compute.buckets import BucketSource, find_bucket_obstacle
-from nnlo.roles.compute.device_link import CpuLink, DeviceLink, DirectLink, HostFlag, make_link
+from nnlo.roles.compute.device_link import CpuLink, DirectLink, HostFlag, make_link
 from nnlo.roles.compute.device_reducers import (
     BucketedDeviceMean,
     BufferSum,
@@ -103,7 +102,8 @@ class CollectiveWorker(PeerWorker):
     #: With `_results`, how long an optimizer that cannot skip on the device has waited for it in this window.
     _waited_seconds = 0.0
 
-    def _set_group(self, workers: CollectiveTransport) -> None:
+    def _begin_group(self) -> None:
+        workers = self._workers
         self._bucket_group = workers.duplicates[0] if workers.duplicates else workers
         self._link = make_link(self._bucket_group, self.model.staging, self._context.torch_group)
         engine = self._engine
@@ -119,9 +119,9 @@ class CollectiveWorker(PeerWorker):
         engine.missing.is_complete = self._is_alone and not self._job.has_teams
         keeps_average = workers.rank == 0 and has_average_on_worker(self._job, self.transport)
         self._average_decay = self._job.config.ema if keeps_average else None
-        super()._set_group(workers)
+        self._group.stats_gather = self._stats_gather = self._make_stats_gather()
+        super()._begin_group()
         self._group.reducer = self._reducer
-        self._group.stats_gather = self._stats_gather
         keeps_no_state = type(self._reducer) in (FusedStatsMean, SharedMemoryMean, AllReduceMean)
         is_one_batch = self._plan.step is StepKind.GRADIENT and self._job.step_batches == 1 and not self._job.has_teams
         if keeps_no_state and is_one_batch and isinstance(self._job.algorithm, Allreduce):
@@ -137,12 +137,6 @@ class CollectiveWorker(PeerWorker):
         needs_host = job.has_teams or job.config.ranks.has_automatic_shares or self._context.layout.mutated
         return is_one_batch and not needs_host
 
-    @property
-    def _merge(self) -> Callable[[Sequence[Update]], Tensor]:
-        algorithm = self._job.collective  # reducers keep the function, and a cycle would hold the worker's memory
-        model = self.model
-        return lambda updates: algorithm.merge(updates, model.x, model.state)
-
     def _make_stats_gather(self) -> StatsAllGather:
         buffers = self.model.arena.buffers
         is_between_cpu_hosts = not (self._link or self._workers.has_shared_memory)
@@ -157,7 +151,7 @@ class CollectiveWorker(PeerWorker):
             return StatsInLastCall(*arguments, self._engine.calls)
         if self._is_update_short:
             return StatsInLastCall(*arguments, StepCalls(self._workers))
-        return super()._make_stats_gather()
+        return StatsAllGather(*arguments)
 
     @property
     def _is_alone(self) -> bool:
@@ -203,8 +197,13 @@ class CollectiveWorker(PeerWorker):
             compressor = Compressor(codec, self._plan.error_feedback, stream, device=model.x.device)
         if self._is_alone and not compressor:
             return LoneMean(checks=not self._results)
-        if self._link:
-            return self._make_device_reducer(self._link, compressor)
+        if link := self._link:
+            buffers = self._group.make_buffer_sum()
+            if 0 < self._bucket_bytes < model.gradient.nbytes:
+                return BucketedDeviceMean(link, layout, buffers, self._bucket_source(), checks=not self._results)
+            if compressor:
+                return CompressedDeviceMean(link, buffers, compressor)
+            return DeviceMean(link, layout, buffers, checks=not self._results)
         if self._has_several_buckets:
             return BucketedAllReduce(CpuLink(self._bucket_group, model.staging), layout, self._bucket_source())
         if compressor:
@@ -232,19 +231,9 @@ class CollectiveWorker(PeerWorker):
         elif isinstance(algorithm, SlicewiseMerge) and (sliced := slice_if_cheaper(codec, self._workers.size)):
             scheme = SlicedMerge(link, sliced, algorithm, self.model.state)
         else:
-            scheme = GatheredMerge(link, codec, self._merge)
-        if not buffer_sum:
-            return EncodedReducer(scheme, feedback, seed)
-        return _EncodedDeviceReducer(scheme, feedback, seed, buffer_sum)
-
-    def _make_device_reducer(self, link: DeviceLink, compressor: Compressor | None) -> Reducer:
-        layout = self._context.optimized.layout
-        buffers = self._group.make_buffer_sum()
-        if 0 < self._bucket_bytes < self.model.gradient.nbytes:
-            return BucketedDeviceMean(link, layout, buffers, self._bucket_source(), checks=not self._results)
-        if compressor:
-            return CompressedDeviceMean(link, buffers, compressor)
-        return DeviceMean(link, layout, buffers, checks=not self._results)
+            model = self.model  # the scheme keeps the function, and a cycle would hold the worker's memory
+            scheme = GatheredMerge(link, codec, lambda updates: algorithm.merge(updates, model.x, model.state))
+        return EncodedReducer(scheme, feedback, seed, buffer_sum)
 
     def _bucket_source(self) -> BucketSource:
         engine = self._engine
@@ -278,38 +267,18 @@ class CollectiveWorker(PeerWorker):
         if not self._job.kind.is_loop:  # makes room for the model's own weights
             discard_shared_pages(self.model.gradient)
 
-    # Batches.
-
-    def _assign_batches(self, epoch: int) -> None:
-        first, stop = self._partition.own_share(epoch)
-        assigned = any(span.epoch == epoch for span in self._engine.prefetcher.spans)
-        if stop > first and epoch < self._job.epochs and not assigned:
-            self._engine.assign(BatchSpan(epoch, first, stop - first))
-
-    @property
-    def _has_batches(self) -> bool:
-        spans = self._engine.prefetcher.spans
-        return bool(spans) and spans[0].epoch == self.progress.epoch
-
-    def _remaining_spans(self) -> list[BatchSpan]:
-        return [span for span in self._engine.prefetcher.spans if span.epoch == self.progress.epoch]
-
     def _advance_epoch(self, stats: list[RoundStats]) -> None:
         self._partition.advance([worker.batches for worker in stats])
         if not any(worker.has_batches for worker in stats):
             self.progress.epoch += 1
             self._partition.begin_epoch()
-            self._compare_orders(stats)
+            if self._workers.rank == 0:  # it compares the orders of the epoch that has just ended
+                for order in {worker.order for worker in stats} - {-1}:
+                    self._orders.add(self.progress.epoch - 1, order)
 
     @cached_property
     def _orders(self) -> OrderComparison:
         return OrderComparison()
-
-    def _compare_orders(self, stats: list[RoundStats]) -> None:
-        """On the first worker, compare the orders of the epoch that has just ended."""
-        if self._workers.rank == 0:
-            for order in {worker.order for worker in stats} - {-1}:
-                self._orders.add(self.progress.epoch - 1, order)
 
     # One round.
 
@@ -531,28 +500,36 @@ class CollectiveWorker(PeerWorker):
 
 
 class EncodedReducer(Reducer):
-    """Combines updates that cannot be summed in transit: encodes them on the CPU, and has a `Scheme` exchange them.
+    """Combines updates that cannot be summed in transit: encodes them, and has a `Scheme` exchange them.
 
-    Args:
-        scheme: Exchanges and merges the updates.
-        feedback: Whether to use error feedback.
-        seed: The seed of this worker's random stream.
+    On a device, it also sums the `buffers`, and the device itself leaves out an update that is not finite.
     """
 
-    def __init__(self, scheme: Scheme, feedback: bool, seed: int) -> None:
+    def __init__(self, scheme: Scheme, feedback: bool, seed: int, buffers: BufferSum | None = None) -> None:
         self._scheme = scheme
+        self._buffer_sum = buffers
         self._link = scheme.link
         self._compressor = Compressor(scheme.codec, feedback, seed, device=scheme.message.device, in_place=True)
         self.bytes_up = self.bytes_down = scheme.nbytes
 
     def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
         memory = aligned(self._scheme.message)
-        is_finite = super().submit(vector, buffers, samples) and self._compressor.encode(vector, memory)
+        is_finite: HostFlag | bool
+        if self._buffer_sum:
+            factor = samples / samples_per_unit(vector) * self._link.transport.size
+            flag = flag_summable(vector, factor if self._scheme.is_mean else 1) & flag_finite(buffers)
+            flag = self._compressor.encode_if(flag, vector, memory)
+            is_finite = HostFlag(self._link.staging, flag)
+            self._buffer_sum.add(flag)
+        else:
+            is_finite = super().submit(vector, buffers, samples) and self._compressor.encode(vector, memory)
         self._start(memory)
-        return is_finite
+        return bool(is_finite)
 
     def submit_empty(self, vector: Tensor) -> None:
         """Take part with whatever the message holds, which nobody reads."""
+        if self._buffer_sum:
+            self._buffer_sum.add(False)
         self._start(self._scheme.message)
 
     def _start(self, memory: Tensor) -> None:
@@ -563,6 +540,9 @@ class EncodedReducer(Reducer):
 
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
         return await self._scheme.merge(vector, samples, version)
+
+    def may_apply(self, merged: Tensor) -> bool:
+        return (self._buffer_sum is not None and self._scheme.is_mean) or super().may_apply(merged)
 
     def set_lr_factor(self, factor: float) -> None:
         self._compressor.scale(factor)
@@ -583,28 +563,3 @@ class EncodedReducer(Reducer):
         self._compressor.state.update(own)
         if (second := self._scheme.slice_compressor) and saved and saved["workers"] == self._link.transport.size:
             second.state.update(saved["state"])
-
-
-class _EncodedDeviceReducer(EncodedReducer):
-    """Combines encoded updates on a device, which itself leaves out an update that is not finite."""
-
-    def __init__(self, scheme: Scheme, feedback: bool, seed: int, buffers: BufferSum) -> None:
-        super().__init__(scheme, feedback, seed)
-        self._buffer_sum = buffers
-
-    def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
-        factor = samples / samples_per_unit(vector) * self._link.transport.size
-        flag = flag_summable(vector, factor if self._scheme.is_mean else 1) & flag_finite(buffers)
-        memory = aligned(self._scheme.message)
-        flag = self._compressor.encode_if(flag, vector, memory)
-        is_finite = HostFlag(self._link.staging, flag)
-        self._buffer_sum.add(flag)
-        self._start(memory)
-        return bool(is_finite)
-
-    def submit_empty(self, vector: Tensor) -> None:
-        self._buffer_sum.add(False)
-        super().submit_empty(vector)
-
-    def may_apply(self, merged: Tensor) -> bool:
-        return self._scheme.is_mean or super().may_apply(merged)

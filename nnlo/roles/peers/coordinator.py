@@ -48,6 +48,8 @@ class PeerCoordinator(Coordinator):
     report, or at once if they wait for a decision.
     """
 
+    finished = False
+
     def __init__(self, transport: Transport, job: JobPlan, context: RankContext, observers: Observers) -> None:
         self._workers = list(transport.peers[1:])  # those of the current rounds, some of them perhaps lost
         self._context = context
@@ -81,7 +83,6 @@ class PeerCoordinator(Coordinator):
         self._steps = 0
         self._held_round: Round | None = None
         self._algorithm_report: dict[str, Any] = {}
-        self._finished = False  # all epochs, or all steps of --rounds, are done
         self._expects_rounds = True  # until training has finished, is stopped or preempted, or has failed
         ranks = job.config.ranks
         self._share_policy = SharePolicy(ranks.first_shares(len(self._workers)), ranks.has_automatic_shares)
@@ -99,10 +100,6 @@ class PeerCoordinator(Coordinator):
     @property
     def arena(self) -> Arena:
         return self._arena
-
-    @property
-    def finished(self) -> bool:
-        return self._finished
 
     def _scheduled_rate(self) -> float:
         return self._learning_rate
@@ -210,11 +207,7 @@ class PeerCoordinator(Coordinator):
             self._reports.post_recv()
 
     async def _receive_status(self, peer: int) -> bool:
-        """Receive a worker's notice that it has stopped or is done, or find that it is lost.
-
-        Returns:
-            False if its next message is its state for a checkpoint instead, which the caller has to receive.
-        """
+        """As `Membership.receive_status`, or find that the worker is lost."""
         if peer not in self._membership.running:
             return True
         try:
@@ -311,7 +304,7 @@ class PeerCoordinator(Coordinator):
         finished = bool(header.flags & Flag.FINISHED)
         is_sync_point = self._sync_points.is_due(self.samples_done, self.batches_done, finished)
         stop_requested = await self._run_sync_point(finished)
-        training_over = stop_requested or self._finished
+        training_over = stop_requested or self.finished
         signalled = worker_signalled or self._signals.caught is not None
         save = self.failure is None and self.is_checkpoint_due(training_over, signalled)
         preempting = save and signalled and not training_over and self.checkpointer.can_save
@@ -341,7 +334,7 @@ class PeerCoordinator(Coordinator):
 
     async def _run_sync_point(self, finished: bool) -> bool:
         """Pass a sync point if one is due, with the weights in the arena; returns whether training stops here."""
-        self._finished = finished
+        self.finished = finished
         if self.failure:
             return True
         if not self._sync_points.is_due(self.samples_done, self.batches_done, finished):

@@ -111,7 +111,12 @@ class GossipCoordinator(PeerCoordinator):
         self._is_stopping = False
         self._sent_control = 0
         self._orders = OrderComparison()
-        self._own_batches = _count_own_batches(self._pools, self._workers)
+        self._own_batches: dict[int, int] = {}  # the number in each node's own data
+        for index, peer in enumerate(self._workers):
+            first, stop = StaticPartition(self._pools, index, len(self._workers)).own_share(0)
+            self._own_batches[peer] = stop - first
+        if max(self._own_batches.values()) >= UNBOUNDED:  # it is unknown, as with a user's generator
+            self._own_batches.clear()
         self._nodes = NodeEvaluator(context, job.gossip.graph.pairwise)
         self.validation.validator.extra_models = self._nodes
         self._numbers = {peer: number for number, peer in enumerate(self._workers)}
@@ -255,7 +260,7 @@ class GossipCoordinator(PeerCoordinator):
 
     async def _decide(self) -> None:
         """Tell the nodes, which all wait after the same round, how to go on."""
-        training_over = self._is_stopping or self._finished
+        training_over = self._is_stopping or self.finished
         save = self.failure is None and self.is_checkpoint_due(training_over, self._is_signalled)
         preempting = save and self._is_signalled and not training_over and self.checkpointer.can_save
         self._expects_rounds = not (training_over or preempting)
@@ -271,12 +276,3 @@ class GossipCoordinator(PeerCoordinator):
             await self._save_checkpoint(preempting)
         if preempting:
             await self.preempt()
-
-
-def _count_own_batches(pools: Sequence[int], peers: Sequence[int]) -> dict[int, int]:
-    """The number of batches in each node's own data; empty if it is unknown, as with a user's generator."""
-    counts = {}
-    for index, peer in enumerate(peers):
-        first, stop = StaticPartition(pools, index, len(peers)).own_share(0)
-        counts[peer] = stop - first
-    return counts if max(counts.values()) < UNBOUNDED else {}

@@ -11,10 +11,10 @@ of codecs and the residuals of error feedback are reset.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
-from nnlo.comm.base import Transport
+from nnlo.comm.base import Transport, WaitFunction
 from nnlo.comm.messages import Kind
 from nnlo.errors import ProtocolError
 from nnlo.roles.peers.partition import Spans
@@ -57,27 +57,17 @@ class NewGroup(NamedTuple):
 
 
 async def await_new_group(
-    channel: BlobChannel,
-    position: Position,
-    replica_state: Callable[[], ReplicaState],
-    await_message: Callable[[], Awaitable[None]],
+    channel: BlobChannel, position: Position, replica_state: Callable[[], ReplicaState], wait: WaitFunction
 ) -> NewGroup | None:
-    """Tell rank 0 where this worker has stopped after a loss, and wait for its instructions.
+    """Tell rank 0 on `channel` where this worker has stopped after a loss; returns None if the run is over.
 
-    Args:
-        channel: The channel to rank 0.
-        position: Where this worker has stopped.
-        replica_state: Gives this worker's state, if rank 0 asks for it.
-        await_message: Waits until rank 0's next message begins to arrive.
-
-    Returns:
-        How to continue; None if the run is over.
+    While this waits for the instructions, rank 0 may ask for the worker's `replica_state`.
     """
     await channel.send_tree(position._asdict(), Kind.STOPPED)
-    await await_message()
+    await wait([channel.listen()])
     while (message := await channel.receive_tree("rank 0"))["fetch"]:
         await channel.send_tree(replica_state())
-        await await_message()
+        await wait([channel.listen()])
     del message["fetch"]
     return NewGroup(**message) if message["peers"] else None
 

@@ -28,7 +28,7 @@ from nnlo.model.sync_norm.layers import list_norms, without_process_group
 from nnlo.roles.attributes import AttributeFollower
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.reducers import Exchange, barrier, broadcast_in_pieces, share_tree, wait_for
-from nnlo.roles.compute.stats import NO_FULL_REPORT, REQUESTED, SIGNALLED, RoundStats, StatsAllGather
+from nnlo.roles.compute.stats import NO_FULL_REPORT, REQUESTED, SIGNALLED, RoundStats
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control, ControlReceiver
 from nnlo.roles.optimizer_state import OptimizerStateSender
@@ -54,16 +54,11 @@ from nnlo.validation.sharing import list_helpers
 class PeerWorker(ABC):
     """The training loop that the collective and gossip patterns share.
 
-    Args:
-        transport: The group of rank 0 and the workers.
-        workers: The group of the workers alone.
-        job: The job.
-        context: This rank's model and data.
+    `transport` is the group of rank 0 and the workers, and `workers` that of the workers alone.
     """
 
     def __init__(self, transport: Transport, workers: CollectiveTransport, job: JobPlan, context: RankContext) -> None:
         self.transport = transport
-        self._warnings = context.warnings
         self._workers = workers
         self._job = job
         self._context = context
@@ -82,7 +77,7 @@ class PeerWorker(ABC):
         self._partition = partition(
             context.train_data.epoch_batches, workers.rank, workers.size, context.train_data.locator.count_batches
         )
-        self._set_group(workers)
+        self._begin_group()
         self._blobs = BlobChannel(transport, transport.peers[tags.MASTER])
         self._reporter: StatsReporter | None = None
         self._optimizer_state = OptimizerStateSender(transport, job, context, self.model.state)
@@ -105,15 +100,10 @@ class PeerWorker(ABC):
             self._workers.rank + 1, self._workers.size, self._context.layout, self._context.optimized
         )
 
-    def _set_group(self, workers: CollectiveTransport) -> None:
-        """Continue with the group `workers`; the state of reductions and codecs is reset."""
-        self._workers = workers
-        self._stats_gather = self._make_stats_gather()
+    def _begin_group(self) -> None:
+        """Begin to train with the present `_workers`; the state of reductions and codecs is reset."""
         self._reducer = self._make_exchange()
-        self._partition.resize(workers.rank, workers.size)
-
-    def _make_stats_gather(self) -> StatsAllGather:
-        return StatsAllGather(self._workers, len(self._job.sum_names))
+        self._partition.resize(self._workers.rank, self._workers.size)
 
     def _open_reporter(self) -> None:
         if self._workers.rank == 0 and self._reporter is None:
@@ -207,6 +197,25 @@ class PeerWorker(ABC):
             while keep_training and self.progress.epoch == epoch:
                 await self.train_step()
                 keep_training = await self._report_round()
+
+    # Batches: the worker's share of each epoch, unless it cycles through its data or a custom loop fetches them.
+
+    def _assign_batches(self, epoch: int) -> None:
+        """Add this worker's batches of an epoch to those that are read ahead, unless they are there already."""
+        first, stop = self._partition.own_share(epoch)
+        assigned = any(span.epoch == epoch for span in self._engine.prefetcher.spans)
+        if stop > first and epoch < self._job.epochs and not assigned:
+            self._engine.assign(BatchSpan(epoch, first, stop - first))
+
+    @property
+    def _has_batches(self) -> bool:
+        """Whether this worker has a batch for the next round, as far as it knows."""
+        spans = self._engine.prefetcher.spans
+        return bool(spans) and spans[0].epoch == self.progress.epoch
+
+    def _remaining_spans(self) -> list[BatchSpan]:
+        """The batches assigned to this worker that it has not computed yet, for a checkpoint."""
+        return [span for span in self._engine.prefetcher.spans if span.epoch == self.progress.epoch]
 
     # One round.
 
@@ -309,16 +318,12 @@ class PeerWorker(ABC):
             else:
                 self._apply(stats, merged, bad_updates)
         self._advance_epoch(stats)
-        self._follow_speeds(stats)
+        if self._cut and self.share_policy.observe(stats):  # new shares begin with a batch that nobody has requested
+            epoch, k = self._engine.prefetcher.locate(self._context.read_ahead)
+            self._cut.change(epoch, k, self.share_policy.shares)
         progress.stats = stats
         progress.in_round = False
         progress.rounds += 1
-
-    def _follow_speeds(self, stats: list[RoundStats]) -> None:
-        """Put new shares into effect from the first batch that no worker has requested yet."""
-        if self._cut and self.share_policy.observe(stats):
-            epoch, k = self._engine.prefetcher.locate(self._context.read_ahead)
-            self._cut.change(epoch, k, self.share_policy.shares)
 
     def _count_bad_updates(self, count: int) -> None:
         self.progress.bad_in_a_row += count
@@ -452,7 +457,7 @@ class PeerWorker(ABC):
             "ranges": [[span.epoch, span.first, span.count] for span in self._remaining_spans()],
             "weights": self._private_weights(),
             "alike": replicated if self._init_context().index == 1 else None,
-            **self._warnings.recorded(),
+            **self._context.warnings.recorded(),
         }
 
     async def _receive_saved_state(self) -> None:
@@ -502,13 +507,11 @@ class PeerWorker(ABC):
         remaining = [] if self._partition.has_private_data else self._partition.remaining(progress.epoch)
         reported = self._reporter.last_round if self._reporter else 0
         position = Position(progress.rounds, reported, progress.epoch, remaining)
-        group = await await_new_group(self._blobs, position, self._replica_state, self._await_coordinator)
+        wait = partial(self._idle_wait, self.transport)
+        group = await await_new_group(self._blobs, position, self._replica_state, wait)
         if group is not None:
             await self._join(group)
         return group is not None
-
-    async def _await_coordinator(self) -> None:
-        await self._idle_wait(self.transport, [self._blobs.listen()])
 
     def _replica_state(self) -> ReplicaState:
         progress = self.progress
@@ -526,7 +529,7 @@ class PeerWorker(ABC):
     async def _join(self, group: NewGroup) -> None:
         progress = self.progress
         self._reducer.close()
-        workers = await self._workers.shrink(tuple(group.peers))
+        self._workers = await self._workers.shrink(tuple(group.peers))
         if progress.in_round:
             self._engine.restore_buffers()
         self._adopt_control(Control(**group.control or {}))
@@ -539,7 +542,7 @@ class PeerWorker(ABC):
             progress.epoch = group.epoch
         progress.in_round = False
         self.share_policy.restart(group.shares)
-        self._set_group(workers)
+        self._begin_group()
         if self._plan.sends_gradient:
             self._reducer.set_lr_factor(progress.lr_factor)
         self._partition.begin_epoch(group.spans)
@@ -562,29 +565,12 @@ class PeerWorker(ABC):
         """How updates are combined among the current workers."""
 
     @abstractmethod
-    def _assign_batches(self, epoch: int) -> None:
-        """Add this worker's batches of an epoch to those that are read ahead, unless they are there already."""
-
-    @property
-    @abstractmethod
-    def _has_batches(self) -> bool:
-        """Whether this worker has a batch for the next round, as far as it knows."""
-
-    @abstractmethod
-    def _remaining_spans(self) -> list[BatchSpan]:
-        """The batches assigned to this worker that it has not computed yet, for a checkpoint."""
-
-    @abstractmethod
     def _compute(self) -> Awaitable[ComputeResult]:
         """Compute the gradients of this round's batches."""
 
     @abstractmethod
     def _submit_update(self, result: ComputeResult) -> bool:
         """Have the algorithm make the update, for the reducer; returns whether there is one and it is finite."""
-
-    @abstractmethod
-    async def _reduce(self, stats: list[RoundStats]) -> Tensor | None:
-        """Complete the exchange of updates; returns their merge, or None if there is no valid one."""
 
     @abstractmethod
     def _apply(self, stats: list[RoundStats], merged: Tensor | None, bad_updates: int) -> None:
