@@ -249,17 +249,14 @@ class SharedStoreMemory:
         self._fields[ENTRIES_READ] = first + len(entries)
         return entries
 
-    def announce_control(self, number: int) -> None:
-        """Say which `Control` workers need, before `set_control` reopens the store."""
-        self._fields[CONTROL_NUMBER] = number
-
-    def set_control(self, stopping: bool, master_waiting: bool, workers: int, due: tuple[int, int, int]) -> None:
+    def set_control(self, number: int, stopping: bool, waiting: bool, workers: int, due: tuple[int, int, int]) -> None:
         """Set the master's fields. `due` are the version, samples and batches at which the store closes."""
+        self._fields[CONTROL_NUMBER] = number  # first, since workers need that `Control` once the store is open
         memory_fence()  # the store may reopen here, so a copy of the weights must be complete
         fields = self._fields
         fields[WORKERS] = workers
         fields[STOPPING] = stopping
-        fields[MASTER_WAITING] = master_waiting
+        fields[MASTER_WAITING] = waiting
         memory_fence()  # a worker that finds the store open must see these three
         fields[VERSION_DUE], fields[SAMPLES_DUE], fields[BATCHES_DUE] = due
 

@@ -46,10 +46,7 @@ class FailureDetector:
         self._schedule_check()
 
     def _schedule_check(self) -> None:
-        if self._timeout:
-            self.next_check = self.transport.clock() + self._timeout / _CHECKS_PER_TIMEOUT
-        else:
-            self.next_check = math.inf
+        self.next_check = self.transport.clock() + (self._timeout or math.inf) / _CHECKS_PER_TIMEOUT
 
     def deadline(self) -> float | None:
         """Until when to wait for a message that is due now, on the transport's clock; None for no limit."""

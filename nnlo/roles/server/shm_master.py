@@ -112,8 +112,8 @@ class SharedMemoryMaster(Master):
         if self.controller.is_stepwise:
             version = min(version, self._store.version + 1)
         due = (version, samples, batches)
-        self._shared.announce_control(self.controller.control.number)
-        self._shared.set_control(self._phase.is_stopping, self._phase.is_collecting, len(self._links), due)
+        number = self.controller.control.number
+        self._shared.set_control(number, self._phase.is_stopping, self._phase.is_collecting, len(self._links), due)
         super()._flush_replies()
 
     def _remove_worker(self, peer: int) -> None:

@@ -133,13 +133,6 @@ class AsyncSharedMemoryWorker(SharedMemoryWorker):
 
     # Updates.
 
-    def _after_batch(self, samples: int) -> None:
-        with self.transport.trace.span("optimizer"):
-            if self._plan.is_in_place:
-                self._store.step_in_place(self._gradient, samples, self._state)
-            else:
-                self._algorithm.local(self.x, self._gradient, samples, self._state)
-
     def _make_update(self) -> Tensor:
         if self._plan.has_fused_exchange:
             return self._algorithm.brings(self.x, self._state)

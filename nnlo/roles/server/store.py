@@ -1,7 +1,7 @@
-"""The parameter store: the only place where the centre weights change.
+"""The parameter store: the place where the centre weights change.
 
 A master applies the updates that it receives to a `MasterStore`. A worker that applies updates itself, in memory that
-all ranks share, does so through a `SharedParameterStore`.
+all ranks share, does so through a `SharedParameterStore`. Only with Hogwild! does a worker's own optimizer step them.
 """
 
 from __future__ import annotations
@@ -134,7 +134,7 @@ class ParameterStore(ABC):
 
 
 class SharedParameterStore(ParameterStore):
-    """A worker's access to centre weights in shared memory. Steps need the lock, except for `step_in_place`.
+    """A worker's access to centre weights in shared memory. Steps need the lock.
 
     Args:
         algorithm: The algorithm.
@@ -165,10 +165,6 @@ class SharedParameterStore(ParameterStore):
             self._algorithm.meet(x, self._arena.vector, worker_state)
         if self._arena.has_buffers:
             self._step_buffers(self._arena, [[update]], 1 / workers)
-
-    def step_in_place(self, gradient: Tensor, samples: int, worker_state: State) -> None:
-        """Step the centre weights with the gradient of one batch and a worker's own optimizer, as in Hogwild!."""
-        self._algorithm.local(self._arena.vector, gradient, samples, worker_state)
 
     def _make_writable(self) -> Arena:
         return self._arena

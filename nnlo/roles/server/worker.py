@@ -75,8 +75,14 @@ class Worker:
 
         tree = job.topology.exchange_group
         node = tree.nodes[transport.rank]
-        self._wire, self._channel = self._connect(context, transport.peers[node.parent or tags.MASTER])
-        wire = self._wire
+        self._channel: Channel
+        if context.slices:
+            self._channel = sharded = ShardedChannel(transport, job, context)
+            self._wire = wire = sharded.wire
+        else:
+            self._wire = wire = WireFormat.for_worker(job, plan, context.layout)
+            parent = transport.peers[node.parent or tags.MASTER]  # the master or an aggregator
+            self._channel = transport.channel(parent, tags.EXCHANGE, wire.longest_reply_bytes)
         self._staging = staging = Staging(context.device)
         incoming = context.shared.weights if context.shared else self._channel.incoming
         mirror = staging.mirror(incoming)
@@ -135,14 +141,6 @@ class Worker:
         self._needs_version = False
         if not plan.replies_merged:  # else it repeats the master's steps exactly
             self._engine.pass_settings_to(self._follow_loop)
-
-    def _connect(self, context: RankContext, master: int) -> tuple[WireFormat, Channel]:
-        """Open the channel to this worker's master, servers or aggregator; returns the format of its messages, too."""
-        if context.slices:
-            channel = ShardedChannel(self.transport, self._job, context)
-            return channel.wire, channel
-        wire = WireFormat.for_worker(self._job, self._plan, context.layout)
-        return wire, self.transport.channel(master, tags.EXCHANGE, wire.longest_reply_bytes)
 
     def _reply_aliases_weights(self, context: RankContext) -> bool:
         """Whether the model computes with the memory in which the centre weights appear."""

@@ -19,7 +19,7 @@ def ranks() -> list[SharedStoreMemory]:
     memory = torch.zeros(1 << 18, dtype=torch.uint8)
     found = [SharedStoreMemory(memory, SUMS, 0, nullcontext(), peer) for peer in range(3)]
     found[0].set_counters(5, 100, 10)
-    found[0].set_control(False, False, 2, (1 << 40, 1 << 40, 1 << 40))
+    found[0].set_control(0, False, False, 2, (1 << 40, 1 << 40, 1 << 40))
     return found
 
 
@@ -43,12 +43,12 @@ def test_the_master_reads_each_update_once(ranks: list[SharedStoreMemory]) -> No
 
 def test_it_is_closed_at_a_sync_point_and_while_the_journal_is_full(ranks: list[SharedStoreMemory]) -> None:
     master, worker, _ = ranks
-    master.set_control(False, False, 2, (1 << 40, 116, 1 << 40))
+    master.set_control(0, False, False, 2, (1 << 40, 116, 1 << 40))
     note(worker, 8)
     assert not worker.is_closed
     note(worker, 8)
     assert worker.is_closed
-    master.set_control(False, False, 2, (1 << 40, 1 << 40, 1 << 40))
+    master.set_control(0, False, False, 2, (1 << 40, 1 << 40, 1 << 40))
     for _ in range(JOURNAL_CAPACITY - 2):
         assert not worker.is_closed
         note(worker, 1)
