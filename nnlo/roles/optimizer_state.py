@@ -34,14 +34,7 @@ def has_replicated_optimizer(job: JobPlan, context: RankContext) -> bool:
 
 
 class OptimizerStateSender:
-    """The first worker's end.
-
-    Args:
-        transport: The group of rank 0 and the workers.
-        job: The job.
-        context: This rank's model.
-        state: The algorithm's state, with the optimizer.
-    """
+    """The first worker's end; `state` is the algorithm's, with the optimizer."""
 
     def __init__(self, transport: Transport, job: JobPlan, context: RankContext, state: State) -> None:
         self._transport = transport
@@ -85,12 +78,7 @@ class OptimizerStateSender:
 
 
 class OptimizerStateReceiver:
-    """Rank 0's end.
-
-    Args:
-        transport: The group of rank 0 and the workers.
-        timeout: Gives up the worker if it is silent for too long.
-    """
+    """Rank 0's end; `timeout` gives up the worker if it is silent for too long."""
 
     def __init__(self, transport: Transport, timeout: Timeout) -> None:
         self._transport = transport

@@ -109,11 +109,6 @@ class ExchangePlan:
     def of(cls, algorithm: Algorithm, workers: int, step: StepKind = StepKind.GRADIENT) -> ExchangePlan:
         """Derive the plan of an algorithm. It uses shared memory only if the algorithm cannot do without.
 
-        Args:
-            algorithm: The algorithm, whose attributes declare its protocol.
-            workers: The number of workers.
-            step: How batches lead to new weights.
-
         Raises:
             OptionsError: If the attributes contradict each other.
         """

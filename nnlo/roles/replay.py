@@ -69,9 +69,7 @@ class RecordingOrder(MessageOrder):
 class ReplayOrder(MessageOrder):
     """Messages are received in the recorded order, then as they arrive. Raises `TrainingError` if the run deviates.
 
-    Args:
-        recorded: The record.
-        source: The flag and the file, for messages.
+    `source` names the flag and the file, for messages.
     """
 
     def __init__(self, recorded: RecordedRun, source: str) -> None:
@@ -127,9 +125,7 @@ class ReplayOrder(MessageOrder):
 def open_message_order(job: JobPlan, settings: Mapping[str, Any]) -> MessageOrder:
     """Open the record of a job with --record or --replay.
 
-    Args:
-        job: The job.
-        settings: What must be the same in the recorded run and in its replay.
+    `settings` are what must be the same in the recorded run and in its replay.
 
     Raises:
         OptionsError: If the job differs from the recorded one.

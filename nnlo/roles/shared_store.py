@@ -81,7 +81,6 @@ class JournalEntry(NamedTuple):
         peer: The worker that computed it.
         version: The version of the centre before it.
         after: The version, samples and batches after it.
-        header: Its header.
         sums: Its loss and metrics, summed over samples.
     """
 
@@ -311,9 +310,7 @@ class StepBarrier:
     Methods that change the barrier need the lock of `shared`.
 
     Args:
-        shared: The store.
         memory: Zeroed uint8 of `nbytes(len(peers), update_bytes)` that all ranks share.
-        peers: The workers.
         update_bytes: The size of a slot.
 
     Attributes:
@@ -339,7 +336,6 @@ class StepBarrier:
         """Add a worker's update to the current step.
 
         Args:
-            peer: The worker.
             updates_left: How many updates it can still compute after this one.
             is_routine: Whether the update has a vector and no flag for the master.
 

@@ -22,8 +22,6 @@ class SyncPointSchedule:
     finished, which the methods learn from their argument `finished`.
 
     Args:
-        epoch_samples: The number of samples in an epoch.
-        epochs: The number of epochs.
         every: The number of batches between further sync points; None for none.
         ends_by_steps: The run ends after a number of steps, perhaps within an epoch, and `epochs` is no limit.
         sampler: Has the samples of each epoch, in place of `epoch_samples`.

@@ -167,7 +167,6 @@ class BucketQueue:
     `finish` starts the buckets that are left.
 
     Attributes:
-        count: The number of buckets.
         start: Starts the bucket with this number.
         background: Keeps the buckets moving while the backward pass computes.
         is_done: Tells `background` whether the buckets that have started are complete.

@@ -16,12 +16,7 @@ PART_BYTES = 4 << 20
 
 
 class GradientDownload:
-    """Starts to copy each part of a gradient once it is complete.
-
-    Args:
-        gradients: Collects the gradient on the device.
-        host: Where it is to arrive.
-        staging: Makes the copies.
+    """Starts to copy each part of a device's gradient to `host` once the part is complete.
 
     Attributes:
         tracker: Knows which parts are complete.

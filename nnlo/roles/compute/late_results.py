@@ -16,10 +16,7 @@ from nnlo.tensors.staging import Staging
 class ResultTable:
     """A row on the device for each step that the host has not read yet: whether it was finite, and then its sums.
 
-    Args:
-        sums: Where each step leaves its sums of loss and metrics.
-        room: The most rows.
-        staging: Downloads them.
+    Each step leaves its loss and metrics in `sums`, and the table has `room` for so many rows.
     """
 
     def __init__(self, sums: Tensor, room: int, staging: Staging) -> None:

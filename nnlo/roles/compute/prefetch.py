@@ -24,10 +24,7 @@ DEPTH = 4
 class Prefetcher:
     """Reads ahead in the spans of batches that were assigned to a worker.
 
-    Args:
-        transport: Runs the reads in the background.
-        loader: Reads batches.
-        skips_bad_batches: Whether a batch that cannot be read yields a placeholder instead of an error.
+    If it `skips_bad_batches`, a batch that cannot be read yields a placeholder instead of an error.
 
     Attributes:
         spans: The batches that have not been taken yet, in order.

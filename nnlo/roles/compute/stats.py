@@ -29,7 +29,6 @@ class RoundStats:
     Attributes:
         samples: The samples behind its update; 0 if that is not finite.
         non_finite: The samples behind an update that is not finite.
-        batches: The number of batches.
         has_batches: Whether it has more in this epoch.
         busy: The seconds of computation.
         bytes_up: The bytes sent.
@@ -80,11 +79,7 @@ def row_size(sums: int) -> int:
 
 
 class StatsAllGather:
-    """Gathers the statistics of all workers on each of them.
-
-    Args:
-        transport: The group of workers.
-        sums: The number of sums of loss and metrics.
+    """Gathers the statistics of all workers, with so many `sums` of loss and metrics, on each of them.
 
     Attributes:
         table: A row for each worker.

@@ -81,10 +81,7 @@ class StepCalls:
     """The calls of a step, each of which is one `Meeting` of the workers unless its tensors are long.
 
     A worker that has no samples, or whose step has ended, follows the calls of the others until all are done.
-
-    Args:
-        workers: All workers.
-        most_bytes: As for `open_meeting`.
+    `most_bytes` is as for `open_meeting`.
 
     Attributes:
         has_followers: Whether some worker has only followed the last call.
@@ -127,10 +124,7 @@ class StepCalls:
     async def gather(self, part: Part, weight: float, most_bytes: float) -> Parts | None:
         """The parts of all workers, whose shapes may differ; None on all of them if the parts are too large.
 
-        Args:
-            part: This worker's part.
-            weight: The weight of the part.
-            most_bytes: The size above which the parts of a batch are not sent.
+        `most_bytes` is the size above which the parts of a batch are not sent.
         """
         message = write_part(part)
         await self._meet(GATHER, [message] if len(message) <= most_bytes else (), weight, len(message), most_bytes)
@@ -256,10 +250,8 @@ class NormCalls(StepCalls):
     device is then summed there: the hosts have only made sure that all are at the same layer, and wait for no device.
 
     Args:
-        workers: All workers.
         room: The length up to which a vector takes one collective. A longer vector takes a second collective.
         torch_group: Sums vectors on the devices; None if there are no such vectors.
-        device: This worker's device.
 
     Attributes:
         last_call: The call that this worker has made last.

@@ -24,7 +24,6 @@ class ReceivedUpdate(NamedTuple):
 
     Attributes:
         info: Its sender, staleness and number of samples.
-        header: Its header.
         arena: The memory that it lies in, perhaps combined with those of other workers.
         sums: Its loss and metrics, summed over samples.
     """
@@ -196,12 +195,7 @@ class StepLog:
     Each update already carries their sums, so workers neither wait nor send more.
     The steps of an entry may lie in two epochs, and on both sides of a checkpoint.
 
-    Args:
-        every: The steps of an entry.
-        progress: The run.
-        epoch_samples: The samples of an epoch.
-        history: Gets the entries as "steps".
-        callbacks: Get each entry.
+    After `every` steps, an entry goes to the callbacks, and into the history's "steps".
     """
 
     def __init__(

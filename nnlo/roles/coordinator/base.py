@@ -85,12 +85,6 @@ class Coordinator(ABC):
     A subclass provides `arena` before it calls this constructor, which writes the initial weights there. It calls
     `_restore` at the end of its own.
 
-    Args:
-        transport: The group of ranks that exchange updates.
-        job: The job.
-        context: Rank 0's model and data.
-        observers: The callbacks and the history.
-
     Attributes:
         samples_done: The samples that workers have processed, including those of rejected updates.
         batches_done: The batches that workers have processed, including those of rejected updates.

@@ -48,11 +48,7 @@ _ONLY_NUMBERS = "only numbers can be changed, to values that are finite and not 
 class TrainingController:
     """Turns what the scheduler and the callbacks change into a `Control` for the other ranks.
 
-    Args:
-        job: The job.
-        context: Rank 0's model and data.
-        callbacks: The callbacks of the run.
-        lr_samples: Gives the position of the schedule for the next step.
+    `lr_samples` gives the position of the schedule for the next step.
 
     Attributes:
         control: The settings of the next step.

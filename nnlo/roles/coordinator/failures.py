@@ -24,10 +24,8 @@ class FailureDetector:
     """Times out silent workers, and records lost ones in the history.
 
     Args:
-        transport: The group of rank 0 and the workers.
         options: The timeout, and what to do after a worker is lost.
         sync_every: The number of batches between two messages of a worker.
-        history: The run's history.
         seconds: Gives the training time.
 
     Attributes:

@@ -388,7 +388,6 @@ class PeerCoordinator(Coordinator):
         the extra state of the first.
 
         Args:
-            restored: The checkpoint.
             is_full_batch: Whether a step is a whole epoch. It is divided anew, as `micro_batch` may have changed.
             cycles_data: Whether the workers cycle through their shards. If their number has changed, each begins its
                 new shard, and the run's epoch goes on.

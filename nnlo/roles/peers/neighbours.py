@@ -29,7 +29,6 @@ class NeighbourChannels:
 
     Args:
         transport: A group with all nodes.
-        tag: The channels' tag.
         nbytes: The size of a message's content.
         lost: The peers that are known to be lost; others may add to it.
 

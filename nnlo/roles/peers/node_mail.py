@@ -205,10 +205,7 @@ class NodeMail:
 class CoordinatorMail:
     """Rank 0's connection to all nodes: it collects their loads and reports, and sends them orders.
 
-    Args:
-        transport: The group of rank 0 and the nodes.
-        nodes: Their peer ids.
-        timeout: Evicts a node that falls silent within a message.
+    `nodes` are peer ids, and `timeout` evicts a node that falls silent within a message.
 
     Attributes:
         is_signalled: Whether a node has caught a signal.

@@ -17,7 +17,6 @@ class StaticPartition:
     Args:
         pools: The batches per epoch: one number for all workers, or one for each.
         index: This worker, from 0.
-        workers: The number of workers.
         count_batches: Gives the batches of this worker's pool for each epoch, if their number may vary.
 
     Attributes:

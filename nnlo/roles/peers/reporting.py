@@ -30,10 +30,6 @@ class Decision(NamedTuple):
 class StatsReporter:
     """Sends the first worker's reports to rank 0, and receives rank 0's requests and decisions.
 
-    Args:
-        transport: The group of rank 0 and the workers.
-        full_report: The memory of a full report.
-
     Attributes:
         last_round: The round of the last report.
     """

@@ -59,9 +59,7 @@ class _Part(NamedTuple):
 class SharePolicy:
     """Decides the shares. A caller may take any number of rounds to put new shares into effect.
 
-    Args:
-        shares: The first shares.
-        is_automatic: Whether they follow the speeds.
+    It begins with `shares`, which follow the speeds if it `is_automatic`.
 
     Attributes:
         shares: The latest decision.

@@ -42,10 +42,8 @@ class FullReport:
     """The sections of a full report: the rounds of a window, the model, its moving average, and a text.
 
     Args:
-        job: The job.
         context: This rank's model. If its weights are common, they lie outside the report.
         transport: The group of rank 0 and the workers.
-        workers: The number of workers.
         allocate: Gives the memory for so many bytes.
 
     Attributes:

@@ -35,7 +35,6 @@ class DeltaEncoder:
     Args:
         allocate: Allocates memory to send from.
         wire: The format of replies, which must have a codec.
-        seed: Seeds the codec.
         device: Where the centre weights are.
     """
 

@@ -18,7 +18,6 @@ class WorkerLink:
     """The channel to one worker. It holds one message at a time; the next can arrive once that is released.
 
     Args:
-        channel: The channel.
         wire: The layout of its messages.
         workers: The peer ids of the workers behind it.
         slot: The shared memory where the worker's updates lie, if messages do not bring them.
@@ -110,16 +109,9 @@ class AggregatorLink(WorkerLink):
 def open_links(
     transport: Transport, tree: Topology, wire: WireFormat, slots: Mapping[int, Tensor]
 ) -> dict[int, WorkerLink]:
-    """Open the master's channels.
+    """Open the master's channels; returns each worker's link by its peer id, in the order of the workers' numbers.
 
-    Args:
-        transport: The ranks that exchange updates.
-        tree: Their roles.
-        wire: The layout of messages.
-        slots: Where the updates of workers lie, if that is in shared memory.
-
-    Returns:
-        Each worker's link by its peer id, in the order of the workers' numbers.
+    `slots` are where the updates of workers lie, if that is in shared memory.
     """
     links: dict[int, WorkerLink] = {}
     for child in tree.nodes[0].children:

@@ -28,9 +28,6 @@ class MasterPhase:
 
     A master begins by running, and reports each event to a method below. A stop is final.
 
-    Args:
-        signals: Catches rank 0's own signals.
-
     Attributes:
         checkpoint_preempts: Whether a signal asks the job to end with the checkpoint under way, or with the next: a
             worker has reported a signal, or rank 0 had one when the checkpoint began.

@@ -26,8 +26,6 @@ class Reply:
     """A reply that workers wait for; those behind one link that wait for the same object get it in one message.
 
     Attributes:
-        kind: The kind of the message.
-        nbytes: Its size.
         lr_samples: The position of the learning-rate schedule that it reports; None for that at the time of sending.
         buffer: Its payload; None for the centre weights at the time of sending, if it has a payload.
         control: The settings that go with it; None for those at the time of sending.
@@ -67,7 +65,6 @@ class ReplyQueue:
     """Chooses replies, and holds them until they can be sent: a worker that is out of batches waits for new ones.
 
     Args:
-        plan: The protocol.
         phase: Tells whether replies are to ask for the workers' states, or to stop the workers.
         scheduler: Assigns batches.
         store: Sends the payloads.

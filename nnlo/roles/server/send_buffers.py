@@ -25,7 +25,6 @@ class SendBuffer:
     """Memory that replies are sent from.
 
     Attributes:
-        arena: The memory.
         header: The header that was last written to it.
         sends: The sends from it that may still be in flight.
         reserved: The number of replies that are yet to be sent from it.

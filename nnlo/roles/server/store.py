@@ -71,14 +71,9 @@ class ParameterStore(ABC):
         return self._algorithm.accepts(info, self.state)
 
     def step(self, updates: Sequence[ReceivedUpdate], workers: int) -> Tensor:
-        """Merge updates, and step the centre weights and buffers with them.
+        """Merge the updates of a step, and step the centre weights and buffers; returns the algorithm's reply.
 
-        Args:
-            updates: The updates of one step.
-            workers: The number of workers in the job.
-
-        Returns:
-            The algorithm's reply, shape (n,).
+        `workers` is the number of workers in the job.
         """
         arena = self._make_writable()
         if not self.control.frozen:
@@ -137,8 +132,6 @@ class SharedParameterStore(ParameterStore):
     """A worker's access to centre weights in shared memory. Steps need the lock.
 
     Args:
-        algorithm: The algorithm.
-        plan: Its protocol.
         arena: The shared weights and buffers.
         init: What the algorithm builds its master's state from.
         vectors: Where the update of each worker lies that this one may have to apply, by peer id.
@@ -177,8 +170,6 @@ class MasterStore(ParameterStore):
     """The master's store: it also decodes updates, encodes and sends replies, and is saved in checkpoints.
 
     Args:
-        algorithm: The algorithm.
-        plan: Its protocol.
         wire: The layout of updates and replies.
         init: What the algorithm builds its state from.
         allocate: Allocates memory to send from.
@@ -254,7 +245,6 @@ class MasterStore(ParameterStore):
         """Take a `step`, and prepare its reply. Call `finish_step` before the centre weights are read.
 
         Args:
-            updates: The updates of the step.
             workers: The number of workers in the job.
             replies: The number of workers that get the reply.
 

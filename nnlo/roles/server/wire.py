@@ -21,7 +21,6 @@ class WireFormat:
     """Lays out updates, replies, and the weights to start from, which are never compressed.
 
     Attributes:
-        layout: The model's layout.
         sums: The number of float64 numbers beside the vector: the sums of loss and metrics, or `rows`.
         update_codec: The codec of updates, if they are compressed.
         reply_codec: The codec of replies, if they are compressed.

@@ -50,11 +50,6 @@ class Worker:
     arrives in the memory that the model computes with. On a device, these two are mirrors of the messages: the update
     is downloaded before it is sent, and a reply is uploaded when it arrives.
 
-    Args:
-        transport: The ranks that exchange updates.
-        job: The job.
-        context: This rank's model and data.
-
     Attributes:
         x: The worker's weights, shape (n,).
     """

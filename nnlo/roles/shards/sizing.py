@@ -38,7 +38,6 @@ def advise_servers(wire: WireFormat, workers: int, seconds: float, bandwidth: fl
 
     Args:
         wire: The format of whole messages.
-        workers: The number of workers.
         seconds: The time that a worker computes for an update.
         bandwidth: The bytes per second of each host's link, each way.
     """

@@ -43,7 +43,6 @@ class SliceStore(MasterStore):
     """The store of this rank's slice. It clips by the norm of the whole gradient, and keeps its own moving average.
 
     Attributes:
-        part: The slice.
         norm: With --clip-norm, the norm of the next step's gradient over all slices.
         absent: The senders of the next step whose updates never arrived; they count as missing gradients.
         average: The moving average of the slice's weights, if one is kept.
@@ -127,11 +126,7 @@ class _SliceModuleOptimizer(ModuleOptimizer):
 class OptimizerStates:
     """Converts between the `state_dict` of an optimizer for all weights and the `state_dict` of each slice.
 
-    Args:
-        spec: The optimizer.
-        model: The whole model.
-        slices: All slices.
-        first: The optimizer of the first slice.
+    `model` is the whole model, and `first` the optimizer of the first slice.
     """
 
     def __init__(
