@@ -302,8 +302,6 @@ class CallbackList:
         for callback in self.callbacks:
             with user_code(f"callback {type(callback).__name__}"):
                 callback.check(measured)
-            for name in _list_unknown_hooks(callback):
-                LOG.warning("callback %s: %s is not a hook, so nnlo does not call it", type(callback).__name__, name)
 
     def close(self) -> None:
         """Close all callbacks, even if closing one of them fails."""
@@ -367,12 +365,6 @@ def _wrap_hook(callback: Callback, hook: str) -> Callable[..., None]:
     return call
 
 
-def _list_unknown_hooks(callback: Callback) -> list[str]:
-    """The methods that are named like hooks, and are none."""
-    names = (name for name in dir(callback) if name.startswith("on_") and name not in _HOOKS)
-    return [name for name in names if callable(getattr(callback, name, None))]
-
-
 def check_callbacks(callbacks: Iterable[object]) -> None:
     """Raises OptionsError for anything that is not an instance of Callback, or has a hook that is never called."""
     for callback in callbacks:
@@ -382,7 +374,9 @@ def check_callbacks(callbacks: Iterable[object]) -> None:
             raise OptionsError(
                 f"callbacks: {type(callback).__name__} is not a callback: make it a subclass of nnlo.Callback"
             )
-        for name in _list_unknown_hooks(callback):
+        for name in dir(callback):
+            if not name.startswith("on_") or name in _HOOKS or not callable(getattr(callback, name, None)):
+                continue
             if name.endswith(_HOOK_ENDINGS) or difflib.get_close_matches(name, _HOOKS, cutoff=0.85):
                 closest = difflib.get_close_matches(name, _HOOKS, n=1, cutoff=0)[0]
                 raise OptionsError(

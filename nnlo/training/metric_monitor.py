@@ -7,11 +7,9 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from nnlo.errors import OptionsError
-from nnlo.logs import warn_once
 from nnlo.model import METRICS, Metric
 from nnlo.model.batch_step import BatchStep
 from nnlo.model.metrics import DatasetMetric, batch_metrics
-from nnlo.runtime.launcher import launched_rank
 
 _MODES = ("min", "max")
 _DEFAULT_STEP = BatchStep()
@@ -128,8 +126,6 @@ def custom_modes(metrics: Sequence[Metric]) -> dict[str, str | None]:
 def infer_mode(name: str, flag: str, measured: Collection[str] = ()) -> str:
     """The `known_mode` of a loss or metric. Raises OptionsError, naming `flag`, if there is none."""
     if mode := known_mode(name, measured):
-        if declared_mode(name, measured) is None and launched_rank() == 0:
-            warn_once(f"{flag} {name}: only the name of your metric suggests '{mode}': set its higher_is_better")
         return mode
     raise OptionsError(f"{flag} {name}: is less of it better, or more? give {name},min or {name},max")
 

@@ -23,7 +23,6 @@ from nnlo.data.plan import ProbeBatch, ValidationDataPlan
 from nnlo.errors import DataError, Preempted
 from nnlo.logs import LOG, warn_once
 from nnlo.manager.data_probe import add_data_hint
-from nnlo.manager.setup.agree import warn_of_metrics
 from nnlo.manager.setup.collation import plan_validation_collation
 from nnlo.manager.setup.loss_rule import plan_joining
 from nnlo.manager.setup.probe import StepFacts, adapt_to_facts, inspect_validation, probe_validation
@@ -151,8 +150,6 @@ class RankScoring:
         self.facts = facts = StepFacts(**(await all_gather_object(self.transport, asdict(own)))[0])
         adapted = self.job.trying(adapt_to_facts(self.job, facts))
         self.job = self.job.add(probed_objective=plan_joining(adapted, [facts], facts.calls_gather))
-        if self.transport.rank == 0:
-            warn_of_metrics(self.job, [facts])
 
     async def _learn_sums(self, plan: ValidationDataPlan) -> None:
         """Tell all ranks which scores rank 0 finds to be sums over a batch."""

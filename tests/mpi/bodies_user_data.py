@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging.handlers
 import random
 import tempfile
 from pathlib import Path
@@ -12,7 +11,7 @@ from unittest import mock
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset, RandomSampler
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, RandomSampler
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
@@ -104,28 +103,6 @@ def body_by_default_other_orders_that_differ_between_ranks_are_refused(comm: MPI
 
 def body_noise_may_differ_between_ranks(comm: MPI.Intracomm) -> None:
     assert fit(comm, Chosen(range(SAMPLES), seed=comm.rank)).isfinite().all()
-
-
-class Stream(IterableDataset):
-    shards_itself = True
-
-    def __init__(self, find_share):
-        self.find_share = find_share
-
-    def __iter__(self):
-        first, step = self.find_share()
-        return (ROWS[row] for row in range(first, SAMPLES, step))
-
-
-def body_a_stream_that_is_sharded_by_rank_is_noticed(comm: MPI.Intracomm) -> None:
-    handler = logging.handlers.BufferingHandler(100)
-    LOG.addHandler(handler)
-    try:
-        for find_share, warnings in [(lambda: nnlo.get_worker_info()[:2], 0), (lambda: (comm.rank, comm.size), 1)]:
-            fit(comm, Stream(find_share), batch=4)
-            assert comm.allreduce(sum("by MPI rank" in record.getMessage() for record in handler.buffer)) == warnings
-    finally:
-        LOG.removeHandler(handler)
 
 
 def fit_for_warnings(comm, model, data=(X, Y), **options) -> list[str]:

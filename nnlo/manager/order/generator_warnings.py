@@ -6,34 +6,18 @@ from collections.abc import Sequence
 
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
-from nnlo.data.base import Data, count_batch, split_batch
-from nnlo.data.loader import join_sides
+from nnlo.data.base import Data, count_batch
 from nnlo.data.order.first_pass import ClassWatcher, CountWatcher, PassWatcher, list_classes
 from nnlo.data.plan import ProbeBatch
 from nnlo.data.sources import list_own_files
 from nnlo.errors import DataError
-from nnlo.logs import warn_once
 from nnlo.manager.order.generator_state import has_own_generator
-from nnlo.tensors.structure import list_arrays
 from nnlo.training.config.scored_set import VALIDATION_SET
 from nnlo.training.plan.job_plan import JobPlan
 
 
 def has_own_count(data: Data) -> bool:
     return has_own_generator(data) and type(data).count_data is not Data.count_data
-
-
-def warn_of_nested_lists(data: Data, sample: ProbeBatch) -> None:
-    """Warn if a batch of unknown size is split within its lists, which may as well be sentences of equal length."""
-    x, y = split_batch(join_sides(sample.x, sample.y))
-    if not data.guesses_batch_size or y is None or list_arrays((x, y)):
-        return
-    are_lists = all(type(side) in (list, tuple) for side in (x, y))
-    if are_lists and len(x) == len(y) != data.batch_size:
-        warn_once(
-            f"nnlo takes the {len(x)} lists in a batch's x for inputs with {data.batch_size} samples each: "
-            "if each list is a sample, yield tensors with the samples along the first axis"
-        )
 
 
 def watch_count(

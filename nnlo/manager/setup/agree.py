@@ -12,7 +12,6 @@ from nnlo.combinations import LOSES_MUTATION, MUTATION
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_broadcast, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
-from nnlo.logs import LOG
 from nnlo.manager.facts import check_facts
 from nnlo.manager.setup.attributes import AttributeFacts
 from nnlo.manager.setup.probe import ModelFacts, StepFacts, adapt_to_facts
@@ -76,18 +75,6 @@ async def agree(
     learnt, of_worker, changed, loss_buffers = (set().union(*by_rank) for by_rank in names)
     changing_in_loss = tuple(sorted(filter(is_of_loss, learnt | of_worker | loss_buffers)))
     job = job.trying(await run_on_all(transport, partial(_adapt_to_all, job, training, validation)))
-    is_compared = job.batch_parts > 1  # a batch with its parts, which shows a wrong weight
-    if transport.rank == 0 and not is_compared and not all(step.is_weight_known for step in training):
-        split = "" if job.splits_batches or job.topology.workers == 1 else f"{job.splitting_advice}, and "
-        LOG.warning(
-            "nnlo cannot tell what the model's loss is the mean over, so batches may count wrongly in means of losses "
-            "and gradients: give a step that returns 'loss' and 'samples', such as the number of tokens; if the loss "
-            "is a sum, or its terms have different divisors, %slet the step compute it from "
-            "output, labels = nnlo.gather((output, labels))",
-            split,
-        )
-    if transport.rank == 0:
-        warn_of_metrics(job, [*training, *validation])
     layout = await _agree_on_layout(transport, job, plan, module, facts, shares_loss)
     layout = replace(layout, keeps_addresses=may_replay_graphs(module))
     if await _follows_batches(transport, job):
@@ -105,19 +92,6 @@ async def _follows_batches(transport: Transport, job: JobPlan) -> bool:
     if record := job.config.replay.replay:
         return bool(await run_and_broadcast(transport, lambda: FOLLOWS_BATCHES in read_recorded_run(record).job_info))
     return job.algorithm.follows_batches
-
-
-def warn_of_metrics(job: JobPlan, steps: Sequence[StepFacts]) -> None:
-    """Warn of metrics whose values may not be those that the user expects."""
-    names = [metric.name for metric in job.metrics if metric.tokens]
-    shown = max(steps, key=_rate_token_facts, default=None)
-    if names and shown and not shown.is_pairing_seen:
-        LOG.warning(
-            "nnlo cannot see how the loss pairs outputs and labels, and for %s it compares each output with %s: if the "
-            "loss pairs them otherwise or skips some, pass the metric as a function of (output, labels)",
-            " and ".join(names),
-            shown.pairing,
-        )
 
 
 def _adapt_to_all(job: JobPlan, training: Sequence[StepFacts], validation: Sequence[StepFacts]) -> StepObjective:

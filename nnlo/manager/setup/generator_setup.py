@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import copy
-import os
-import socket
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -49,7 +46,6 @@ from nnlo.manager.order.generator_state import copy_with_own_list, has_own_gener
 from nnlo.manager.order.generator_warnings import (
     has_own_count,
     refuse_unread_files,
-    warn_of_nested_lists,
     watch_classes,
     watch_count,
 )
@@ -64,7 +60,6 @@ _OTHER_BATCHES = "the training data yield other batches on each worker"
 #: How often a generator of files begins again, if the set-up does not read a whole pass.
 _RESTARTS = 4
 _GROUP_ADVICE = "let it yield all samples (in webdataset, nodesplitter=None), or give --collective-backend mpi"
-_SEED_ADVICE = "write random.seed(0); np.random.seed(0); torch.manual_seed(0) before you create the dataset"
 
 
 @dataclass
@@ -120,8 +115,6 @@ async def plan_generator(
     await _begin_first_epoch(transport, job, data)
     data, starts = await share_object(transport, job, data)
     unread = HeldStates(find_generators({"data": data}).values())
-    # Before the probe, which may shuffle in place, and which rank 0 does not make.
-    await _warn_of_rank_shards(transport, job, copy_with_own_list(data))
     is_worker = job.topology.nodes[transport.rank].worker
     probe = await _probe_on_workers(transport, job, data)
     await watch_loader(transport, job, starts)
@@ -226,8 +219,6 @@ async def _plan_split_generator(
     measured = BatchRange(partial(loader, copy_with_own_list(data), turn=turn, epoch_seed=epoch_seed))
     monitor = BalanceMonitor(type(data).__name__) if checks_balance and worker == 0 else None
     alone = BatchLocator(0, 1, batches)
-    if probe.sample and transport.rank == job.topology.leads[0]:
-        warn_of_nested_lists(data, probe.sample)
     watchers = watch_count(transport, job, data, probe.sample, [samples])
     replay_check = ReplayCheck()
     if probe.layout:
@@ -408,7 +399,8 @@ async def _begin_first_epoch(transport: Transport, job: JobPlan, data: Data) -> 
     if differs and await compare():  # an on_epoch_end that makes the order anew has made it the same on all ranks
         fault = (
             f"{data.class_name} has other batches on each rank, as after a shuffle without a seed, so each epoch would "
-            f"miss some samples and repeat others: give every rank all samples, and {_SEED_ADVICE}"
+            f"miss some samples and repeat others: give every rank all samples, and write random.seed(0); "
+            "np.random.seed(0); torch.manual_seed(0) before you create the dataset"
         )
         await raise_on_all(transport, DataError(fault))
 
@@ -427,34 +419,8 @@ async def _probe_on_workers(transport: Transport, job: JobPlan, data: Data) -> _
     return probe
 
 
-async def _warn_of_rank_shards(transport: Transport, job: JobPlan, data: Data) -> None:
-    """Warn if the data seem to be sharded by MPI rank: rank 0 does not train, so its share would be lost."""
-    lead = job.topology.leads[0]
-    processes = await all_gather_object(transport, [socket.gethostname(), os.getpid()])
-    if processes[0] == processes[lead]:
-        return
-
-    def read_if(reads: bool) -> list[float] | None:
-        if reads:
-            with suppress_unless_io_error("--train-data"):  # the host of rank 0 may lack the data
-                return _fingerprint_first_batch(copy.copy(data), 0)
-        return None
-
-    first, again = (await all_gather_object(transport, [read_if(transport.rank == 0) for _ in range(2)]))[0]
-    if first is None or first != again or not any(first):
-        return
-    other = (await all_gather_object(transport, read_if(transport.rank > 0)))[lead]  # the workers read equally often
-    if transport.rank == 0 and other is not None and not np.allclose(first, other, rtol=1e-4):
-        LOG.warning(
-            "the training data yield other samples on rank 0 than on the first worker: if they are shuffled or split "
-            "at random, %s; if they are sharded by MPI rank, the shard of rank 0 is lost: shard by id and num_workers "
-            "of nnlo.get_worker_info(), and set shards_itself = True",
-            _SEED_ADVICE,
-        )
-
-
 async def _refuse_different_orders(transport: Transport, job: JobPlan, data: Data) -> None:
-    """Raise DataError if the workers get the same samples in different orders; only warn if the samples differ."""
+    """Raise DataError if the workers get the same samples in different orders. Samples may also be made anew."""
 
     def summarize() -> list[list[int]] | None:
         if not job.topology.nodes[transport.rank].worker:
@@ -463,17 +429,13 @@ async def _refuse_different_orders(transport: Transport, job: JobPlan, data: Dat
             return summarize_samples(data.checked_batches())
 
     by_rank = await run_and_gather(transport, summarize)
-    summaries = [by_rank[lead] for lead in job.topology.leads]
-    what = f"{type(data).__name__} yields other batches on each worker"
-    fix = (
-        "shuffle with the global generator of torch, numpy or random, not with an unseeded generator, and start from "
-        "the same order on all ranks; "
-        "if each worker has samples of its own, set shards_itself = True"
-    )
-    if has_same_samples(summaries):
-        await raise_on_all(transport, DataError(f"{what}, so taking them in turn would lose samples: {fix}"))
-    if transport.rank == 0:
-        LOG.warning("%s, which is right only for samples that are made anew: otherwise %s", what, fix)
+    if has_same_samples([by_rank[lead] for lead in job.topology.leads]):
+        fault = (
+            f"{type(data).__name__} yields other batches on each worker, so taking them in turn would lose samples: "
+            "shuffle with the global generator of torch, numpy or random, not with an unseeded generator, and start "
+            "from the same order on all ranks; if each worker has samples of its own, set shards_itself = True"
+        )
+        await raise_on_all(transport, DataError(fault))
 
 
 def _probe_generator(job: JobPlan, data: Data) -> _GeneratorProbe:

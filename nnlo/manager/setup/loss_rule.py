@@ -454,13 +454,13 @@ def _with_whole_collation(job: JobPlan) -> JobPlan:
 
 
 def _may_warn(gathering: _Gathering, state: SavedState) -> bool:
-    """Return whether only a trial can tell if the loss is a mean. One with an unknown weight has its own warning."""
+    """Return whether only a trial can tell if the loss is a mean."""
     job, steps, _ = gathering
     if adapter_of(state.module).is_keras and not job.loss.step.training:  # for the terms of `add_loss`
         return job.loss.reduction is not LossReduction.SEVERAL_MEANS
     is_known = job.loss.reduction is not LossReduction.UNKNOWN and _can_defer(job, steps[0])
     is_manual = isinstance(job.loss.step.training, TrialStep)
-    return not (is_known or is_manual or gathering.sees_batch) and all(step.is_weight_known for step in steps)
+    return not (is_known or is_manual or gathering.sees_batch)
 
 
 def plan_joining(job: JobPlan, steps: Sequence[StepFacts], calls_gather: bool) -> StepObjective:

@@ -59,37 +59,31 @@ def test_weights_do_not_replace_a_models_own_loss_in_silence(caplog):
 class Language(nn.Embedding):
     """Predicts the next token, behind a prompt of some, with a further term in its loss."""
 
-    def __init__(self, prompt=0, padding=-100):
+    def __init__(self, prompt=0):
         super().__init__(7, 7)
         self.prompt = prompt
-        self.padding = padding
 
     def forward(self, tokens, labels):
         logits = super().forward(F.pad(tokens, (self.prompt, 0)))
-        following = F.pad(labels, (self.prompt, 1), value=self.padding)[:, 1:]
-        loss = F.cross_entropy(logits.flatten(0, 1), following.flatten(), ignore_index=self.padding)
+        following = F.pad(labels, (self.prompt, 1), value=-100)[:, 1:]
+        loss = F.cross_entropy(logits.flatten(0, 1), following.flatten())
         return {"logits": logits, "loss": loss + 0.1 * self.weight.square().mean()}
 
 
-def as_texts(padding):
+def as_texts():
     labels = TOKENS.clone()
-    labels[:2, 3:] = padding
-    labels[:2, 0] = padding
+    labels[:2, 3:] = -100
+    labels[:2, 0] = -100
     return [{"tokens": tokens, "labels": own} for tokens, own in zip(TOKENS, labels, strict=True)]
 
 
 @pytest.mark.parametrize("prompt", [0, 2])
 def test_batches_count_with_the_tokens_that_the_loss_is_the_mean_over(prompt, caplog):
     model = seeded(Language, prompt)
-    nnlo.fit(model, DataLoader(as_texts(-100), 2), sync_every=2, **SGD)
-    plain = train_plain(seeded(Language, prompt), DataLoader(as_texts(-100), 4), lambda m, batch: m(**batch)["loss"])
+    nnlo.fit(model, DataLoader(as_texts(), 2), sync_every=2, **SGD)
+    plain = train_plain(seeded(Language, prompt), DataLoader(as_texts(), 4), lambda m, batch: m(**batch)["loss"])
     torch.testing.assert_close(model.weight, plain.weight)
     assert "samples" not in caplog.text
-
-
-def test_a_weight_that_cannot_be_known_is_warned_of(caplog):
-    nnlo.fit(Language(padding=0), DataLoader(as_texts(0), 2), **SGD)
-    assert caplog.text.count("'samples'") == 1
 
 
 def test_a_model_in_lightnings_style_needs_a_step_and_an_optimizer():

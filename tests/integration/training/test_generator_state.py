@@ -7,7 +7,6 @@ import pytest
 import torch
 
 import nnlo
-from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.datasets.self_sharding import depends_on_worker
 from nnlo.data.order.first_pass import ClassWatcher, EndlessWatcher, list_classes
 from nnlo.errors import DataError
@@ -183,22 +182,6 @@ def test_a_verbose_run_prints_that_a_validation_seems_endless(verbose, monkeypat
     watcher = EndlessWatcher("Long", epoch_samples=1, verbose=verbose)
     watcher.observe(kinds.X, kinds.Y)
     assert ("if it loops for ever" in capsys.readouterr().err) == verbose
-
-
-@pytest.mark.parametrize(("convert", "warnings"), [(list, 1), (torch.tensor, 0)])
-def test_sentences_that_are_split_within_their_lists_are_named(convert, warnings):
-    class Sentences:
-        def __iter__(self):
-            tokens = convert([[sentence] * 4 for sentence in range(6)])
-            yield tokens, tokens
-
-    def step(model, batch):
-        return torch.stack([model(torch.as_tensor(tokens)).mean() for tokens in batch[0]]).mean()
-
-    model = torch.nn.Embedding(6, 1)
-    with record_warnings() as texts:
-        nnlo.fit(model, Sentences(), step=step, epochs=1, split_batches=True, comm=VirtualWorld(2), verbose=False)
-    assert sum("takes the 6 lists in a batch's x for inputs with 4 samples" in text for text in texts) == warnings
 
 
 @pytest.mark.parametrize("shards_itself", [False, True])

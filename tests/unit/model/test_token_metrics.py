@@ -15,7 +15,6 @@ from nnlo.errors import OptionsError
 from nnlo.model import WholeSetMetric
 from nnlo.model.inspect.cross_entropies import TargetRecorder
 from nnlo.model.scores.pairing import Pairing, read_label_use
-from tests.support.loops import warnings_of_nnlo
 
 TAGS = 7
 GENERATOR = torch.Generator().manual_seed(0)
@@ -155,10 +154,8 @@ def test_a_metric_pairs_outputs_and_labels_as_the_loss_function_does(name, posit
     def loss(logits, labels):
         return CROSS_ENTROPIES[name](logits[:, positions], labels[:, 1:])
 
-    with warnings_of_nnlo() as warnings:
-        entry = measure(Tagger(), loss=loss, metrics=["acc"])
+    entry = measure(Tagger(), loss=loss, metrics=["acc"])
     assert entry["val_acc"] == pytest.approx(score_after_first(positions))
-    assert not any("pairs outputs" in text for text in warnings)
 
 
 @POSITIONS
@@ -189,23 +186,6 @@ def test_a_shift_is_followed_with_the_classes_first_and_no_padding():
     entry = measure(ClassesFirst(), texts=list(texts), loss=loss, metrics=["acc"])
     is_right = TABLE[texts[:, :-1]].argmax(2) == texts[:, 1:] % TAGS
     assert entry["val_acc"] == pytest.approx(is_right.double().mean().item())
-
-
-@pytest.mark.parametrize(
-    ("loss", "assumed"),
-    [
-        (lambda logits, labels: token_loss(-logits[:, 1:], labels[:, 1:]), "the next label"),
-        (lambda logits, labels: token_loss(logits[:, :-2], labels[:, 2:]), "its own position"),
-        (lambda logits, labels: token_loss(logits[:, 3:-1], labels[:, 3:-1]), "its own position"),
-        (lambda logits, labels: logits[:, :-1].gather(2, labels[:, 1:, None].relu()).mean(), "its own position"),
-    ],
-    ids=["other scores", "two ahead", "without both ends", "no cross entropy"],
-)
-def test_a_pairing_that_does_not_show_gets_a_warning(loss, assumed):
-    with warnings_of_nnlo() as warnings:
-        measure(Tagger(), loss=loss, metrics=["acc"])
-    [warning] = [text for text in warnings if "pairs outputs" in text]
-    assert assumed in warning
 
 
 def test_a_causal_language_model_is_scored_on_the_next_token():

@@ -138,7 +138,7 @@ def test_all_are_closed_in_order_though_one_fails() -> None:
     assert closed == callbacks and caught.value.__notes__ == ["raised by callback Bad, close"]
 
 
-def test_a_method_that_is_no_hook_is_refused_if_it_looks_like_one_and_else_warned_of(caplog) -> None:
+def test_a_method_that_is_no_hook_is_refused_only_if_it_looks_like_one(caplog) -> None:
     class Calling(Callback):
         def on_improvement(self) -> None:
             self.improved = True
@@ -150,7 +150,7 @@ def test_a_method_that_is_no_hook_is_refused_if_it_looks_like_one_and_else_warne
         with pytest.raises(OptionsError, match=f"{name} would never be called"):
             CallbackList([type("Foreign", (Callback,), {name: print})()])
     CallbackList([Calling()]).check([])
-    assert "on_improvement is not a hook" in caplog.text
+    assert "on_improvement" not in caplog.text
     callback = Calling()
     CallbackList([callback]).on_epoch_end(0, {})
     assert callback.improved
