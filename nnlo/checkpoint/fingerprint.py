@@ -45,7 +45,7 @@ SEEDED_BATCHES = "seeded_batches"
 COUNTS_SUMS = "counts_sums"
 #: The key of `JobPlan.scheduler_intervals`. Runs without it have stepped by epoch, unless the user has said otherwise.
 SCHEDULER_INTERVALS = "scheduler_intervals"
-#: The key of `Files.listing`. Runs before 0.15.0 lack it.
+#: The key of `JobPlan.file_listing`. Runs before 0.15.0 lack it.
 FILE_LISTING = "file_listing"
 #: The difference between two lists of files with as many samples.
 OTHER_FILES = "the saved run had other training files, or another order of them"
@@ -119,14 +119,14 @@ def fingerprint(
         "grain": ANY if job.data.is_full_batch else data.batches_per_assignment,
         **job.seeds.recorded(),
         "files": data.files_digest,  # which may differ at the end of an epoch
-        **({FILE_LISTING: job.files.listing} if job.files.listing else {}),
-        **({"left_out": Path(job.files.left_out_files[0]).name} if job.files.left_out_files else {}),
+        **({FILE_LISTING: job.file_listing} if job.file_listing else {}),
+        **({"left_out": Path(job.left_out_files[0]).name} if job.left_out_files else {}),
         "order": data.order,  # which a job takes over from its checkpoint
         **({"generator": job.earlier.generator_state} if job.earlier.generator_state else {}),
         **({"scale": job.scale.recorded()} if job.scale else {}),
         **({EPOCH_SHARES: True} if data.locator.share else {}),
         **({ORDER_SETTINGS: data.order_settings} if data.order_settings else {}),
-        SCHEDULER_INTERVALS: list(map(list, job.schedulers.scheduler_intervals)),
+        SCHEDULER_INTERVALS: list(map(list, job.scheduler_intervals)),
         **job.kind.describe_for_resume(job.topology.workers),
         "provenance": provenance,
     }

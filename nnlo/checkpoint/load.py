@@ -32,7 +32,7 @@ from nnlo.model.local_state import decode_tensors
 from nnlo.reporting.files import OutputFiles
 from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.broadcast import broadcast_state
-from nnlo.roles.context import RankContext, SavedRun
+from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.runtime.status import COMPLETE, read_json, read_status
 from nnlo.storage.io.atomic import merge_write_errors
@@ -227,9 +227,7 @@ def _list_other_settings(
         yield "the saved run has ended with its best weights, and this run asks for the last ones"
     changes = find_other_settings(restored.provenance.get("settings", {}), context.provenance["settings"])
     if not job.kind.is_loop:  # a loop's workers compare its optimizers, in `follow_script`
-        controller = TrainingController(
-            job, context.trying(SavedRun(restored=restored)), CallbackList(callbacks), lambda: 0
-        )
+        controller = TrainingController(job, context.add(restored=restored), CallbackList(callbacks), lambda: 0)
         controller.note_schedule()
         changes += controller.list_changes(restored)
     if changes:

@@ -34,8 +34,7 @@ from nnlo.model.global_batch.gathered_loss import Division
 from nnlo.roles.broadcast import broadcast_state
 from nnlo.roles.context import RankContext
 from nnlo.tensors.loss_modules import is_of_loss
-from nnlo.training.plan.findings import BatchDivision, EarlierRun, Files, Method
-from nnlo.training.plan.job_plan import JobPlan
+from nnlo.training.plan.job_plan import EarlierRun, JobPlan
 from nnlo.training.replay import WHOLE_PIPELINE, read_recorded_run
 from nnlo.training.seeds import JobSeeds
 
@@ -69,27 +68,24 @@ def has_trained_on_rank_zero(source: Path | None, replay: Path | None) -> bool |
     return None if recorded is None else bool(recorded.get("master_trains"))
 
 
-async def follow_earlier_run(
-    transport: Transport, job: JobPlan, cleanup: ExitStack
-) -> tuple[EarlierRun, JobSeeds, Method, BatchDivision]:
-    """Return what the job takes over from the run that it resumes or replays. A new run takes the seeds of rank 0."""
+async def follow_earlier_run(transport: Transport, job: JobPlan, cleanup: ExitStack) -> JobPlan:
+    """Return the job with what it takes over from a run that it resumes or replays. A new run takes rank 0's seeds."""
     read_earlier = partial(earlier_fingerprint, job.config.checkpoints.source, job.config.replay.replay)
     earlier = await run_on_rank_zero(transport, read_earlier)
     earlier, first_seeds = (await all_gather_object(transport, [earlier, asdict(job.seeds)]))[0]
     seeds = JobSeeds(**first_seeds) if job.seeds.is_from_script else job.seeds
-    division = job.batch_division
     digest = None
     is_unseeded = False
     if earlier:
         seeds = seeds.continuing(earlier)
         if (algo := job.algo.with_stored_optimizer(earlier.get("optimizer"))) is not job.algo:
-            job = job.trying(Method.of(algo, job.config, job.builder, job.method.is_optimizer_chosen))
+            job = job.with_algo(algo)
         earlier = upgrade_steps(earlier, job.counts_updates)
         digest = earlier.get("digest")
         is_unseeded = isinstance(job.data, PyDatasetData) and SEEDED_BATCHES not in earlier
         loss_rule = replace(job.loss_rule, decision=earlier.get("loss_gets", "none"))
         decided = Division(**earlier["division"]) if "division" in earlier else None
-        division = replace(division, loss_rule=loss_rule, division=decided)
+        job = job.add(loss_rule=loss_rule, division=decided)
     keeps_pipeline = True
     has_separate_parts = False
     if record := job.config.replay.replay:
@@ -98,14 +94,14 @@ async def follow_earlier_run(
         has_separate_parts = job.has_teams and "loss_gets" not in recorded
         earlier = keep_recorded_steps(earlier, recorded)
     generator_state = await _align_generators(transport, job, earlier, cleanup)
-    method = await run_on_all(transport, partial(job.choose_scale, earlier))
+    job = await run_on_all(transport, partial(job.choose_scale, earlier))
     averages_sums = bool(earlier) and COUNTS_SUMS not in earlier
     run = EarlierRun(digest, keeps_pipeline, is_unseeded, has_separate_parts, generator_state, averages_sums)
-    return run, seeds, method, division
+    return job.add(earlier=run, seeds=seeds)
 
 
-async def follow_file_order(transport: Transport, job: JobPlan) -> Files:
-    """Return the files with their `listing`, and in the order of the run that the job resumes.
+async def follow_file_order(transport: Transport, job: JobPlan) -> JobPlan:
+    """Return the job with its `file_listing`, and its files in the order of the run that it resumes.
 
     A script's own listing of a folder may come in another order in each job, and the shuffle depends on that order.
     The given order stays if it has a meaning: without shuffling, and if the samples' sizes come as an array.
@@ -113,7 +109,7 @@ async def follow_file_order(transport: Transport, job: JobPlan) -> Files:
     """
     files = job.train_files
     if not files or job.data.makes_batches or job.config.replay.record or job.config.replay.replay:
-        return job.files
+        return job
     by_name = sorted(files, key=lambda file: Path(file).parts[::-1])  # each host may have them in another folder
     source = job.config.checkpoints.source
     if source and not job.config.keeps_order and isinstance(job.config.sample_sizes, str | None):
@@ -126,7 +122,7 @@ async def follow_file_order(transport: Transport, job: JobPlan) -> Files:
         "places": [] if files == by_name else [places[file] for file in files],
         "cached": job.data.cached is not None,
     }
-    return replace(job.files, train_files=files, listing=listing)
+    return job.add(train_files=files, file_listing=listing)
 
 
 async def take_over_constants(transport: Transport, job: JobPlan, module: nn.Module) -> str | None:

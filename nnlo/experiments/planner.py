@@ -40,7 +40,6 @@ from nnlo.resolve.data_lists import with_test_files
 from nnlo.resolve.held_out import HeldOutFiles
 from nnlo.topology import Topology
 from nnlo.topology.mixing import Mixing
-from nnlo.training.plan.findings import Files
 from nnlo.training.plan.job_plan import JobPlan
 
 T = TypeVar("T")
@@ -202,7 +201,7 @@ class ExperimentPlanner:
         manager = self.build_manager(run, VirtualWorld(run.ranks))
         manager.close()
         manager.job.builder.build_model()
-        job = JobPlan.of(manager.job).add(files=Files(_list_training_files(manager)))
+        job = JobPlan.of(manager.job).add(train_files=_list_training_files(manager), val_files=[])
         if manager.job.validate_every != 0:
             for scored in manager.job.scored_files:
                 refuse_shared_rows(job.train_files, job.data, scored)

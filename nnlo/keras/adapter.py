@@ -85,7 +85,7 @@ class KerasAdapter(ModelAdapter):
         return {"_moments": PooledMoments(layer, group, number)}
 
     def adapt_step(self, job: Any, sample: ProbeBatch) -> Any:
-        return job.with_loss(job.loss.with_step(make_keras_step(job, self.module, sample)))
+        return job.add(loss=job.loss.with_step(make_keras_step(job, self.module, sample)))
 
     def adapt_job(self, job: Any, sample: ProbeBatch, warns: bool = False) -> Any:
         return adapt_to_keras(job, self.module, sample, warns)

@@ -36,7 +36,6 @@ from nnlo.optim.spec import MODEL_OPTIMIZER
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.structure import map_tensors
-from nnlo.training.plan.findings import Method, StepObjective
 from nnlo.training.plan.job_plan import JobPlan
 
 #: For the losses that take logits: the function that makes probabilities of them.
@@ -69,8 +68,8 @@ def adapt_to_keras(job: JobPlan, module: KerasModule, sample: ProbeBatch, warns:
 
     metrics = tuple(_on_probabilities(metric, link) for metric in metrics)
     has_default_metrics = job.has_default_metrics and has_step_function
-    adapted = job.trying(StepObjective(_name_loss(loss, step).with_step(step), metrics, has_default_metrics))
-    adapted = adapted.trying(_choose_optimizers(adapted, model))
+    adapted = job.add(loss=_name_loss(loss, step).with_step(step), metrics=metrics)
+    adapted = _choose_optimizers(adapted.add(has_default_metrics=has_default_metrics), model)
     if warns:
         _warn_of_unread_compile(job)
         _warn_of_other_loss(job.loss, model, step)
@@ -265,24 +264,23 @@ def _call_on_probabilities(function: Callable[..., Any], link: str, output: Any,
     return function(map_tensors(output, convert), *arguments)
 
 
-def _choose_optimizers(job: JobPlan, model: Any) -> Method:
-    """Return the method with the compiled optimizer as `get_optimizer`, and optimizers that apply the constraints."""
+def _choose_optimizers(job: JobPlan, model: Any) -> JobPlan:
+    """Return the job with the compiled optimizer as `get_optimizer`, and optimizers that apply the constraints."""
     if getattr(model, "optimizer", None) is not None and job.builder.get_optimizer is None:
-        job = job.trying(replace(job.method, builder=copy.copy(job.builder)))
+        job = job.add(builder=copy.copy(job.builder))
         job.builder.get_optimizer = CompiledOptimizer.shared(model.optimizer)
         algo = job.algo.for_builder(job.builder)  # which is another one if an `Algo` has no optimizer
         if algo is not job.algo and job.torch_optimizer and not isinstance(job.loss.step.training, TrialStep):
             earlier = job.auto_scale.earlier if job.auto_scale else None
-            job = job.trying(Method.of(algo, job.config, job.builder, is_optimizer_chosen=True))
-            job = job.trying(job.choose_scale(earlier))
+            job = job.add(is_optimizer_chosen=True).with_algo(algo).choose_scale(earlier)
     if job.torch_optimizer and (compiled := find_compiled_optimizer(job)):
         compiled.switch_on(job.torch_optimizer.settings)
     if not any(variable.constraint for variable in model.trainable_weights):
-        return job.method
+        return job
     algorithm = copy.copy(job.algorithm)
     if algorithm.worker_optimizer is not None:
         algorithm.worker_optimizer = ConstrainedSpec(**vars(algorithm.worker_optimizer))
-    return replace(job.method, algorithm=algorithm, optimizer=job.optimizer and ConstrainedSpec(**vars(job.optimizer)))
+    return job.add(algorithm=algorithm, optimizer=job.optimizer and ConstrainedSpec(**vars(job.optimizer)))
 
 
 def _warn_of_unread_compile(job: JobPlan) -> None:
@@ -290,7 +288,7 @@ def _warn_of_unread_compile(job: JobPlan) -> None:
     step = job.loss.step
     lacks = {
         "--loss": step.prefers_model_loss and not step.training,
-        "--optimizer": job.trains and not job.method.is_optimizer_chosen,
+        "--optimizer": job.trains and not job.is_optimizer_chosen,
     }
     flags = " and ".join(flag for flag, is_lacking in lacks.items() if is_lacking)
     if path and flags and has_unread_compile(path):

@@ -7,7 +7,7 @@ import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import count, islice, pairwise, takewhile
 from pathlib import Path
@@ -55,7 +55,6 @@ from nnlo.tensors.placement import HOST, device_of, on_host
 from nnlo.tensors.structure import list_arrays
 from nnlo.topology import Topology
 from nnlo.training.config.devices import DeviceArguments
-from nnlo.training.plan.findings import Files
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.validation.data import find_training_split, plan_validation_data
 
@@ -104,7 +103,7 @@ class Analysis:
             set_threads_alone()
         job = await run_on_all(transport, self._job_with_files)
         with CachedFiles(job) as cache, self.manager.job.release_on_exit():
-            job = job.add(cached_files=await cache.copy_files(transport))
+            job = await cache.copy_files(transport)
             module, minima, trajectories = await run_on_all(transport, partial(self._load_points, job))
             await run_on_all(transport, partial(place_model, module, device))
             samples = await run_on_all(transport, partial(_read_samples, job, module, self.options.samples))
@@ -130,7 +129,7 @@ class Analysis:
         job = self.manager.job
         train_files = list_training_files(self.manager.train_list, job.data, job.scored_files)
         val_files = resolve_files(self.manager.val_list, "--val-data")
-        return JobPlan.of(job).add(files=Files(train_files, val_files))
+        return JobPlan.of(job).add(train_files=train_files, val_files=val_files)
 
     def _load_points(self, job: JobPlan) -> tuple[nn.Module, list[Point], list[measures.Trajectory]]:
         """The model, the minima and the trajectories."""
@@ -272,12 +271,12 @@ def _read_samples(job: JobPlan, module: nn.Module, limit: int) -> _LoadedBatches
     Raises:
         OptionsError, DataError: If the data cannot be read, or do not fit the model.
     """
-    job = job.add(column_order=order_columns(job, get_trained_names(module)))
-    alone = job.trying(replace(job.request, topology=Topology.of(2, 1, 1), data_split=None))
+    job = order_columns(job, get_trained_names(module))
+    alone = job.add(topology=Topology.of(2, 1, 1), data_split=None)
 
     async def plan(transport: Transport) -> tuple[JobPlan, TrainingDataPlan, ValidationDataPlan | None]:
         split = alone.add(earlier_split=await find_training_split(transport, alone))
-        weighted = split.add(label_weights=await resolve_weights(transport, split, module))
+        weighted = split.add(loss=await resolve_weights(transport, split, module))
         train = await plan_training_data(transport, weighted)
         return weighted, train, await plan_validation_data(transport, weighted, train.held_out, train.sample)
 
@@ -290,9 +289,9 @@ def _read_samples(job: JobPlan, module: nn.Module, limit: int) -> _LoadedBatches
         validation = _read_batches(val_plan.make_loader(dtype), val_plan.samples, limit) if val_plan else []
         sample = train_plan.sample or ProbeBatch(train[0].x, train[0].y, batch=train[0])
         job = adapter_of(module).adapt_job(job, sample)
-        placed = job.add(placed_objective=job.objective.to(device_of(module), module))
+        placed = job.with_placed_objective(device_of(module), module)
         with SavedState(module) as state:
-            job = job.add(probed_objective=adapt_to_facts(job, probe_validation(placed, state, sample)))
+            job = adapt_to_facts(job, probe_validation(placed, state, sample))
     return _LoadedBatches(job, train, validation)
 
 

@@ -52,7 +52,7 @@ async def check_job_data(transport: Transport, job: JobPlan, original: JobPlan) 
     with ExitStack() as loan:
         module = await borrow_model(transport, job, loan)
         loss = job.loss if adapter_of(module).computes_loss(job) else weighted_loss(job)
-        checker = await run_on_all(transport, partial(_ModelFitCheck, job.with_loss(loss), module))
+        checker = await run_on_all(transport, partial(_ModelFitCheck, job.add(loss=loss), module))
         lines = await _check_lists(transport, job, original, checker)
         if job.config.scored_set is VALIDATION_SET:
             await resolve_weights(transport, job, module)
@@ -216,7 +216,7 @@ class _ModelFitCheck:
         except OptionsError as error:
             return str(error)
         assert facts is not None
-        self._job = self._job.trying(adapt_to_facts(self._job, facts))
+        self._job = adapt_to_facts(self._job, facts)
         return ""
 
     def _find_fault(self, x: Arrays, y: Arrays, indices: NDArray[np.int64]) -> str:

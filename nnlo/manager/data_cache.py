@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 import uuid
-from dataclasses import replace
 from functools import partial
 from types import TracebackType
 
@@ -14,7 +13,6 @@ from nnlo.data.cache import CacheSettings, RunFolder
 from nnlo.errors import NnloError
 from nnlo.logs import LOG
 from nnlo.text.formatting import pluralize
-from nnlo.training.plan.findings import Files
 from nnlo.training.plan.job_plan import JobPlan
 
 
@@ -41,12 +39,12 @@ class CachedFiles:
                 message = message.replace(path, name)
             error.args = (message,)
 
-    async def copy_files(self, transport: Transport) -> Files:
-        """Copy the files if the job asks for that; returns the files to read. Errors are raised on all ranks."""
+    async def copy_files(self, transport: Transport) -> JobPlan:
+        """Copy the files if the job asks for that; returns the job that reads them. Errors are raised on all ranks."""
         to_copy = self._files_to_copy()
         gathered: list[tuple[bool, str]] = await all_gather_object(transport, [bool(to_copy), uuid.uuid4().hex])
         if not any(has_files for has_files, _ in gathered):
-            return self._job.files
+            return self._job
         runs = {settings: f"{gathered[0][1]}-{number}" for number, settings in enumerate(to_copy)}
         await run_on_all(transport, partial(self._copy, to_copy, runs))
         copies: dict[CacheSettings | None, dict[str, str]] = {}
@@ -55,8 +53,7 @@ class CachedFiles:
         job = self._job
         train = copies.get(job.data.cached, {})
         val = copies.get(job.val_data.cached, {})
-        return replace(
-            job.files,
+        return job.add(
             train_files=[train.get(name, name) for name in job.train_files],
             val_files=[val.get(name, name) for name in job.val_files],
         )

@@ -47,7 +47,6 @@ from nnlo.manager.sharing import all_gather_tensors
 from nnlo.model import user_code
 from nnlo.tensors.structure import Inputs
 from nnlo.text.formatting import pluralize
-from nnlo.training.plan.findings import Files
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.validation.trained_rows import digest_file
 
@@ -199,15 +198,15 @@ async def inspect_files(
     return summaries
 
 
-async def inspect_ahead(transport: Transport, job: JobPlan) -> Files:
-    """Return the files, with summaries of those that `separate_files` would have to open. Every rank must call this.
+async def inspect_ahead(transport: Transport, job: JobPlan) -> JobPlan:
+    """Return the job with summaries of the files that `separate_files` would have to open. Every rank must call this.
 
     The set-up takes these summaries over, so that each file is opened once. It also reports any fault, since a file
     that has one may yet be left out.
     """
     train_files, val_files = list_compared_files(job)
     if len(train_files) + len(val_files) <= _FILES_OF_RANK_ZERO:
-        return job.files
+        return job
     inspected = []
     inspector = None
     sides = ((job.data, train_files, Inspection.of_training), (job.val_data, val_files, Inspection.of_validation))
@@ -227,7 +226,7 @@ async def inspect_ahead(transport: Transport, job: JobPlan) -> Files:
         else:
             data.drop_handles()
         inspected.append((reader, sound))
-    return replace(job.files, inspected=tuple(inspected), inspector=inspector)
+    return job.add(inspected=tuple(inspected), inspector=inspector)
 
 
 async def _summarize_files(

@@ -307,8 +307,8 @@ def require_full_batch(data: Data, batches: int, flag: str) -> None:
 
 async def _plan_files(transport: Transport, job: JobPlan, data: Data) -> TrainingDataPlan:
     counted = LabelSample(len(job.train_files), is_classification(job))
-    if job.files.inspector is not None and isinstance(data, H5Data) and job.find_inspected(job.data):
-        data.swap_handles(job.files.inspector)
+    if job.inspector is not None and isinstance(data, H5Data) and job.find_inspected(job.data):
+        data.swap_handles(job.inspector)
     data.label_observer = counted.add
     index, held_out = await index_training_data(transport, job, data)
     data.label_observer = None

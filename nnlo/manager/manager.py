@@ -438,8 +438,7 @@ class MPIManager(LegacyAttributes):
             return None
         one_process = isinstance(self.world, VirtualWorld)
         job = JobPlan.of(self.job)
-        job = job.with_loss(weighted_loss(job))
-        job = job.trying(job.choose_scale(None))
+        job = job.add(loss=weighted_loss(job)).choose_scale(None)
         return format_report(job, result, dry_run.worker_stats, one_process, self.world.rank_in_job)
 
     def close(self) -> None:

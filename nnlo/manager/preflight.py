@@ -48,19 +48,18 @@ from nnlo.optim.flat_optimizer import can_share_state, state_bytes
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.module_optimizer import ModuleOptimizer, NeedsClosure
 from nnlo.roles.common_weights import CommonStepper, CommonWeights
-from nnlo.roles.context import Centre, RankContext, RankModel
+from nnlo.roles.context import RankContext
 from nnlo.roles.plan import Backend, ExchangePlan, StepKind
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shared_store import DeviceStoreMemory, SharedStoreMemory, StepBarrier
 from nnlo.runtime.memory import release_freed_memory
 from nnlo.runtime.rng import RngState
 from nnlo.storage.serialize import SerializedTree
-from nnlo.tensors.flat import Arena, Layout, StateChanges, align_up, is_all_finite
+from nnlo.tensors.flat import Arena, StateChanges, align_up, is_all_finite
 from nnlo.tensors.named import is_persistent
 from nnlo.tensors.ownership import ModelTurn
 from nnlo.tensors.placement import HOST, device_of
 from nnlo.training.config.devices import CPU
-from nnlo.training.plan.findings import Method, StepObjective
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import SeedPurpose, derive_seed
 from nnlo.validation.data import plan_validation_data
@@ -116,14 +115,11 @@ async def _plan_validation(transport: Transport, job: JobPlan, train: TrainingDa
     return await plan_validation_data(transport, job, train.held_out, train.sample, train.samples)
 
 
-def follow_keras(
-    job: JobPlan, module: nn.Module, sample: ProbeBatch | None, warns: bool
-) -> tuple[StepObjective, Method]:
-    """Return the loss, the metrics and the optimizer that follow from a Keras model's `compile()`."""
+def follow_keras(job: JobPlan, module: nn.Module, sample: ProbeBatch | None, warns: bool) -> JobPlan:
+    """Return the job with the loss, the metrics and the optimizer that follow from a Keras model's `compile()`."""
     sample = sample or read_first_batch(unsharded_copy(job))  # every rank needs a batch
     assert sample is not None
-    adapted = adapter_of(module).adapt_job(job, sample, warns)
-    return adapted.objective, adapted.method
+    return adapter_of(module).adapt_job(job, sample, warns)
 
 
 async def probe(
@@ -233,38 +229,28 @@ def seed_rank(transport: Transport, job: JobPlan) -> None:
     RngState.seed_torch(own_seed, later_devices=True)  # but each its own dropout masks
 
 
-def hold_model(
-    transport: Transport,
-    job: JobPlan,
-    module: nn.Module,
-    device: torch.device,
-    layout: Layout,
-    optimized: OptimizedModel,
-) -> RankModel:
-    """Return the model as this rank's role uses it."""
+def hold_model(transport: Transport, job: JobPlan, context: RankContext) -> RankContext:
+    """Return the context with what this rank's role needs to use the model."""
+    module, layout = context.module, context.layout
     node = job.topology.nodes[transport.rank]
     local_state = LocalState(module, layout, warns=transport.rank == job.topology.leads[0], watches=node.worker > 0)
     local_state.is_alone = job.topology.workers == 1 and transport.shares_process
     turn = ModelTurn(module, layout) if transport.shares_process and transport.rank == 0 else None
-    return RankModel(module, device, layout, optimized, local_state, turn)
+    return context.add(local_state=local_state, turn=turn)
 
 
-async def place_centre(
-    transport: Transport, job: JobPlan, context: RankContext, workers: WorkerPlaces
-) -> tuple[Centre, ExchangePlan]:
+async def place_centre(transport: Transport, job: JobPlan, context: RankContext, workers: WorkerPlaces) -> RankContext:
     """Decide whether roles share the centre weights: within a process, on a device, or in shared memory."""
-    plan = context.plan
-    if plan.pattern is Pattern.COLLECTIVE and not job.kind.is_loop:
+    if context.plan.pattern is Pattern.COLLECTIVE and not job.kind.is_loop:
         stepper = await transport.create_in_process(CommonStepper)
         weights = None
         # In one process, the end of `CommonWeights.hold` would not wake the worker.
         if not (workers.use_devices or transport.is_one_process):
             weights = await transport.create_in_process(partial(CommonWeights, transport, context.layout))
-        return Centre(common_weights=weights, common_stepper=stepper), plan
+        return context.add(common_weights=weights, common_stepper=stepper)
     if job.topology.servers > 1:
-        return Centre(), plan
-    centre = await (_share_on_device if workers.use_devices else _share_in_memory)(context, job)
-    return centre, replace(plan, backend=Backend.SHARED_MEMORY) if centre.shared and not plan.is_in_place else plan
+        return context
+    return await (_share_on_device if workers.use_devices else _share_in_memory)(context, job)
 
 
 def _check_algorithm(job: JobPlan, uses_devices: bool) -> ExchangePlan:
@@ -290,30 +276,30 @@ def _can_use_shared_store(group: Transport, job: JobPlan, plan: ExchangePlan) ->
     )
 
 
-async def _share_on_device(context: RankContext, job: JobPlan) -> Centre:
+async def _share_on_device(context: RankContext, job: JobPlan) -> RankContext:
     """Put the centre weights on the device, if one process has the device to itself."""
     group = context.exchange_group
     plan = context.plan
     if not isinstance(group, LocalTransport) or group.size > 2 or plan.is_synchronous:
-        return Centre()
+        return context
     if not _can_use_shared_store(group, job, plan):
-        return Centre()
+        return context
     sums = len(job.sum_names)
     nbytes = Arena.nbytes(context.layout, sums) if group.rank == 0 else 0
     weights = torch.zeros(nbytes, dtype=torch.uint8, device=context.device)
     shared = await group.share(DeviceStoreMemory(weights, sums, group.peers[1]))
     context.optimized.missing = await group.share(context.optimized.missing)
-    return Centre(shared)
+    return context.add(shared=shared, plan=plan if plan.is_in_place else replace(plan, backend=Backend.SHARED_MEMORY))
 
 
-async def _share_in_memory(context: RankContext, job: JobPlan) -> Centre:
+async def _share_in_memory(context: RankContext, job: JobPlan) -> RankContext:
     """Put the centre weights in shared memory, if the job needs that or gains by it."""
     group = context.exchange_group
     plan = context.plan
     layout = context.layout
     gains = job.scheduler_interval != "step"  # else the master has to see every step anyway
     if group is None or not (plan.is_in_place or (gains and _can_use_shared_store(group, job, plan))):
-        return Centre()
+        return context
     optimizer_bytes = 0
     if not plan.is_in_place:
         plan = replace(plan, backend=Backend.SHARED_MEMORY)
@@ -322,7 +308,7 @@ async def _share_in_memory(context: RankContext, job: JobPlan) -> Centre:
             optimizer = job.optimizer.build(vector, context.optimized)
             may_gain_momentum = job.scheduler is not None and optimizer.optimizer.param_groups[0].get("momentum") == 0
             if may_gain_momentum or not can_share_state(optimizer):
-                return Centre()
+                return context
             if job.server.optimizes_on_master:
                 optimizer.outline_state()
                 optimizer_bytes = state_bytes(optimizer)
@@ -341,7 +327,7 @@ async def _share_in_memory(context: RankContext, job: JobPlan) -> Centre:
     barrier = None
     if plan.is_synchronous:
         barrier = StepBarrier(shared, memory[store_bytes:], workers, slot_bytes)
-    return Centre(shared, barrier)
+    return context.add(shared=shared, barrier=barrier, plan=plan)
 
 
 def describe_for_optimizer(job: JobPlan, agreement: Agreement, module: nn.Module) -> OptimizedModel:

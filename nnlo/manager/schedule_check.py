@@ -96,7 +96,7 @@ def _count_steps(job: JobPlan, data: TrainingDataPlan, step_batches: int) -> tup
 
 def measure_run(job: JobPlan, data: TrainingDataPlan) -> RunLength:
     """The length of the run, to compare with that of a scheduler."""
-    job = job.trying(*job.find_length(data.samples))
+    job = job.with_length(data.samples)
     steps, rounding = _count_steps(job, data, job.round_batches)
     if job.rounds is not None or job.data.is_full_batch:
         return RunLength(job.epochs, steps, rounding, steps, (range(steps, steps + 1),))

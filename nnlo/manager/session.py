@@ -53,7 +53,7 @@ from nnlo.manager.setup.instances import keep_trained_state
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.manager.start_lines import announce_start
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
-from nnlo.roles.context import Links, RankContext, SavedRun
+from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.dispatch import run_role
 from nnlo.roles.local_metrics import keep_metrics_local, list_given_objects
@@ -80,7 +80,6 @@ from nnlo.training.default_mode import NeedsDownpour, find_stored_reason
 from nnlo.training.history import History, begin_history, describe_file_list
 from nnlo.training.job import Job
 from nnlo.training.metric_monitor import MeasuredNames, known_mode
-from nnlo.training.plan.findings import Files
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.replay import FOLLOWS_BATCHES, WHOLE_PIPELINE, flatten_settings
 from nnlo.training.seeds import seeds_by_purpose
@@ -181,17 +180,16 @@ class Session:
     ) -> dict[str, float] | None:
         """Go through the validation data once, and write `exports`; returns loss and metrics on rank 0."""
         job = JobPlan.of(self.job, trains=False)
-        job = job.add(files=await self.find_files(transport, job, needs_val_files=transport.rank == 0))
+        job = await self.find_files(transport, job, needs_val_files=transport.rank == 0)
         model = self.state.model
         evaluator = Evaluator(self.world, transport, job, model, exports, is_shared, restores_model, self.signals)
         return await evaluator.run()
 
     async def check_data(self, transport: Transport) -> list[str]:
         """Check all files; returns the lines of the report."""
-        job = JobPlan.of(self.job)
-        job = job.add(files=await self.find_files(transport, job))
+        job = await self.find_files(transport, JobPlan.of(self.job))
         with CachedFiles(job) as cache, redirect_default_device("cpu"):
-            return await check_job_data(transport, job.add(cached_files=await cache.copy_files(transport)), job)
+            return await check_job_data(transport, await cache.copy_files(transport), job)
 
     async def check_stored_mode(self, transport: Transport) -> None:
         """Raise NeedsDownpour if the mode is open, and the run to resume or to replay has not split its batches."""
@@ -286,40 +284,46 @@ class Session:
         return Start([place for _, place in gathered], assignment, overwrite)
 
     async def link_ranks(
-        self, transport: Transport, job: JobPlan, plan: ExchangePlan, device: torch.device, loan: ExitStack
-    ) -> Links:
+        self, transport: Transport, job: JobPlan, context: RankContext, loan: ExitStack
+    ) -> RankContext:
         """Form the groups in which this rank exchanges updates and gradients."""
         node = job.topology.nodes[transport.rank]
         group = await form_exchange_group(transport, job, node)
-        team = await form_team(transport, job, node, device)
+        team = await form_team(transport, job, node, context.device)
         if team:
             loan.callback(team.close)  # also if the job is refused before the team has begun
-        if plan.is_in_place:
+        if context.plan.is_in_place:
             await run_on_all(
                 transport, partial(check_facts, job, {SHARED_MEMORY: not group or group.has_shared_memory})
             )
-        warnings = RunWarnings() if isinstance(self.world, VirtualWorld) else self.state.warnings
-        return Links(group, team, self.signals, self.state.guard.watchdog, warnings)
+        return context.add(
+            exchange_group=group,
+            team=team,
+            idle_wait=lambda group, sources: group.wait(sources),
+            signals=self.signals,
+            watchdog=self.state.guard.watchdog,
+            warnings=RunWarnings() if isinstance(self.world, VirtualWorld) else self.state.warnings,
+        )
 
     async def read_checkpoint(
         self, transport: Transport, job: JobPlan, context: RankContext, overwrite: bool
-    ) -> SavedRun:
+    ) -> RankContext:
         """Open the checkpoint folder, and read the checkpoint to resume from, if there is one."""
         folder = job.config.checkpoints.checkpoint
         source = job.config.checkpoints.source
         if folder is not None:
             await run_on_rank_zero(transport, partial(open_checkpoint_folder, folder, source, overwrite))
         if source is None:
-            return SavedRun()
+            return context
         files, callbacks = self.reporting.files, self.reporting.callbacks
         load = partial(load_checkpoint, source, job, context, files, overwrite, self.state, callbacks)
         restored = await run_on_rank_zero(transport, load)
         own = [restored is not None, restored is not None and needs_load_hooks(context)]
         resuming, has_hooks = (await all_gather_object(transport, own))[0]
-        saved = SavedRun(resuming, restored)
+        context = context.add(resuming=resuming, restored=restored)
         if has_hooks:
-            await run_hooks_on_all(transport, job, context.trying(saved))
-        return saved
+            await run_hooks_on_all(transport, job, context)
+        return context
 
     async def check_cores(self, transport: Transport, places: Sequence[Placement], threads: list[int]) -> bool:
         """Return whether this rank shares its cores. A rank with a core of its own polls for messages at full speed."""
@@ -362,16 +366,15 @@ class Session:
         if transport.rank == 0:
             self.state.warnings.extend(text for texts in gathered for text in texts)
 
-    async def find_files(self, transport: Transport, job: JobPlan, needs_val_files: bool = True) -> Files:
-        """Return the files that this rank's host finds in the file lists, without the files that the job leaves out."""
+    async def find_files(self, transport: Transport, job: JobPlan, needs_val_files: bool = True) -> JobPlan:
+        """Return the job with the files that this rank's host finds in the lists, without those that it leaves out."""
         train_files = await share_file_list(transport, self.train_list, "--train-data")
         val_files = await share_file_list(transport, self.val_list, self.job.config.scored_set.flag, needs_val_files)
         scored = tuple(  # so that the list is not looked up again
             each._replace(files=val_files) if each.files is self.val_list else each for each in self.job.scored_files
         )
-        job = job.trying(Files(train_files, val_files, scored_files=scored))
-        job = job.trying(await inspect_ahead(transport, job))
-        return await separate_files(transport, job)
+        job = job.add(train_files=train_files, val_files=val_files, scored_files=scored)
+        return await separate_files(transport, await inspect_ahead(transport, job))
 
     def _check_output_files(self) -> None:
         files = self.reporting.files

@@ -38,7 +38,6 @@ from nnlo.model.weighted_loss import LabelWeightedLoss, OutputScale, apply_weigh
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.placement import device_of
 from nnlo.tensors.structure import map_tensors
-from nnlo.training.plan.findings import StepObjective
 from nnlo.training.plan.job_plan import JobPlan
 
 #: The most elements of labels that are read at once.
@@ -94,10 +93,8 @@ def has_balanced_weights(job: JobPlan) -> bool:
     return weighting_of(job.data).class_weights == BALANCED
 
 
-async def resolve_weights(
-    transport: Transport, job: JobPlan, module: nn.Module, is_replicated: bool = False
-) -> StepObjective:
-    """Return the objective with the weights of classes and samples in its loss, the same on every rank.
+async def resolve_weights(transport: Transport, job: JobPlan, module: nn.Module, is_replicated: bool = False) -> Loss:
+    """Return the loss with the weights of classes and samples, the same on every rank.
 
     Args:
         transport: all ranks of the job.
@@ -110,10 +107,10 @@ async def resolve_weights(
         DataError: on every rank, if weights are not finite or their total is not positive.
     """
     if adapter_of(module).computes_loss(job):
-        return job.objective
+        return job.loss
     loss = weighted_loss(job)
     if not isinstance(loss, LabelWeightedLoss) or not (job.trains or has_balanced_weights(job)):
-        return replace(job.objective, loss=loss)
+        return loss
     data = unsharded_copy(job)
     index = None
     if not data.makes_batches:
@@ -135,14 +132,14 @@ async def resolve_weights(
         labels = _own_file_labels(transport, data, index, elements, job.config.fault_tolerance.on_bad_file == "skip")
     rank_counts = await run_and_gather(transport, partial(_count, loss.weighting, forms, labels))
     scales = await run_on_all(transport, partial(_output_scales, loss.weighting, rank_counts[:counting_ranks]))
-    return replace(job.objective, loss=LabelWeightedLoss(loss.unweighted, loss.weighting, scales))
+    return LabelWeightedLoss(loss.unweighted, loss.weighting, scales)
 
 
 def count_classes(job: JobPlan, module: nn.Module, sample: ProbeBatch) -> list[int]:
     """The number of classes of each output, for a job with class weights. Raises OptionsError if they do not fit."""
     loss = weighted_loss(job)
     assert isinstance(loss, LabelWeightedLoss)
-    forms, _ = _inspect_labels(job.with_loss(loss), module, loss, sample, warns=False)
+    forms, _ = _inspect_labels(job.add(loss=loss), module, loss, sample, warns=False)
     return [form.classes for form in forms]
 
 
@@ -159,7 +156,7 @@ def _inspect_labels(
     """Try the model on a few samples; returns the form of each output's labels, and the labels in one sample."""
     dtype = parameter_dtype(module)
     batch = sample.to_batch(dtype)
-    loss = loss.with_step(adapter_of(module).adapt_job(job.with_loss(loss), sample).loss.step)
+    loss = loss.with_step(adapter_of(module).adapt_job(job.add(loss=loss), sample).loss.step)
     loss = with_input_names(loss, module, sample.feature_names)
     x, y = batch_on_device(batch, module)
 

@@ -49,7 +49,7 @@ def describe_global_batch(job: JobPlan, data: TrainingDataPlan) -> str:
         return f"global batch {batch}, in {workers} parts"
     global_batch = job.step_batches * batch
     split_batch = job.algorithm.sync_every * batch
-    if not job.method.has_user_rate or global_batch <= split_batch:
+    if not job.has_user_rate or global_batch <= split_batch:
         return ""
     if job.has_teams or job.downpour_reason:
         return f"global batch {global_batch}"
@@ -68,7 +68,7 @@ def describe_repeated_reading(job: JobPlan, data: TrainingDataPlan) -> str:
 
 def advises_splitting_at_start(job: JobPlan) -> bool:
     """Whether the first lines of the log advise split batches, which later lines then do not repeat."""
-    has_larger_batch = job.method.has_user_rate and job.step_batches > job.algorithm.sync_every
+    has_larger_batch = job.has_user_rate and job.step_batches > job.algorithm.sync_every
     return has_larger_batch and not (job.has_teams or job.downpour_reason)
 
 

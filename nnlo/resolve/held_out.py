@@ -37,7 +37,6 @@ from nnlo.runtime.rng import RngState
 from nnlo.training.config.core import SPLIT_MODE, DataArguments, ModelArguments, option_names
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.scored_set import TEST_SET
-from nnlo.training.plan.findings import Files
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.signals import SignalCatcher
 from nnlo.validation.data import plan_validation_data
@@ -92,7 +91,7 @@ class HeldOutFiles:
     def _build_job(self, resolved: ResolvedConfig | None = None) -> JobPlan:
         manager = self._build_manager(None, resolved)
         manager.close()
-        return JobPlan.of(manager.job).add(files=Files(val_files=resolve_files(manager.val_list, TEST_SET.flag)))
+        return JobPlan.of(manager.job).add(train_files=[], val_files=resolve_files(manager.val_list, TEST_SET.flag))
 
     def check(self) -> None:
         """Refuse rows that are trained on, and inspect the files unless nothing precedes the test.
@@ -116,7 +115,7 @@ class HeldOutFiles:
                 val_files = train_files if val_names else []
             else:
                 val_files = _list_files(resolved.val_list)
-                _inspect_files(job, as_validation.trying(Files(val_files=[*val_files, *train_files][:1])))
+                _inspect_files(job, as_validation.add(val_files=[*val_files, *train_files][:1]))
         named = find_test_names(self.options)
         if not isinstance(job.val_data, H5Data):
             for name in named:
@@ -249,7 +248,8 @@ def _inspect_files(job: JobPlan, known: JobPlan) -> None:
     reader = job.val_data
     if isinstance(reader, H5Data) and isinstance(known.val_data, H5Data):  # which datasets correspond to each other
         reader = known.val_data.with_own_names(reader.list_hdf5_options(), TEST_SET.prefix)
-    compared = JobPlan.of(replace(job.request, data=known.val_data, val_data=reader)).add(files=job.files)
+    compared = JobPlan.of(replace(job.request, data=known.val_data, val_data=reader))
+    compared = compared.add(train_files=[], val_files=job.val_files)
     with compared.request.release_on_exit(), HeldStates(find_generators({"data": reader}).values()):
         LocalWorld(2).run(inspect)
 

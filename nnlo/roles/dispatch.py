@@ -8,7 +8,7 @@ from nnlo.algos import Pattern
 from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.migrations.counted_steps import CountingMaster, ShardedCountingMaster
 from nnlo.roles.compute.team_engine import TeamMember
-from nnlo.roles.context import RankContext, Waiting
+from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator, Observers
 from nnlo.roles.peers.collective import CollectiveWorker
 from nnlo.roles.peers.coordinator import PeerCoordinator
@@ -62,7 +62,7 @@ async def run_role(transport: Transport, job: JobPlan, context: RankContext) -> 
     assistant = None
     if group is not None and group.id in list_assistants(group, job, context):
         assistant = ValidationAssistant(group, job, context)
-        context = context.add(assistant=Waiting(assistant.wait))
+        context = context.add(idle_wait=assistant.wait)
     giver = None if group is None else open_giver(group, job, context)
     if giver:
         context = context.add(offer_state=giver.offer_if_needed)

@@ -67,7 +67,7 @@ async def plan_validation_data(
         epoch_samples: The samples in an epoch of the training, if there is one.
     """
     flag = job.config.scored_set.flag
-    job = job.trying(order_columns(job, find_names(job.data, train_sample)))
+    job = order_columns(job, find_names(job.data, train_sample))
     data = _copy_reader(job)
     if data.makes_batches:
         if not job.val_files and job.val_data is job.data:

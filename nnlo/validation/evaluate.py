@@ -9,7 +9,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -48,7 +48,7 @@ from nnlo.manager.setup.probe import StepFacts
 from nnlo.manager.setup.reachable import find_loss_modules
 from nnlo.manager.sharing import lend_model
 from nnlo.manager.weighting import count_classes, has_balanced_weights, resolve_weights, weighted_loss
-from nnlo.model import ModelPytorch
+from nnlo.model import Loss, ModelPytorch
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.replica import evaluate_on_device, place_model
 from nnlo.model.weight_files import get_trained_names
@@ -63,7 +63,6 @@ from nnlo.tensors.loss_modules import get_loss_modules, link_loss_modules
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.ownership import BorrowedModel
 from nnlo.training.config.scored_set import GIVEN_SET
-from nnlo.training.plan.findings import DataReaders, StepObjective
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import JobSeeds
 from nnlo.training.signals import SignalCatcher
@@ -109,15 +108,14 @@ class Evaluator:
         """
         transport = self.transport
         seeds = (await all_gather_object(transport, asdict(self.job.seeds)))[0]  # a script may seed each rank
-        self.job = self.job.add(common_seeds=JobSeeds(**seeds))
+        self.job = self.job.add(seeds=JobSeeds(**seeds))
         class_weights = await run_and_broadcast(transport, partial(_find_trained_weights, self.job, self.given))
         self._counts_labels = has_balanced_weights(self.job) and not class_weights
-        files = self.job.files
         if self.job.config.train_split is None and not self._counts_labels:
-            files = replace(files, train_files=[])  # not read, so not copied to the cache either
+            self.job = self.job.add(train_files=[])  # not read, so not copied to the cache either
         await self._choose_ranks()
-        with CachedFiles(self.job.trying(files)) as cache, ExitStack() as loan:
-            self.job = self.job.add(cached_files=await cache.copy_files(transport))
+        with CachedFiles(self.job) as cache, ExitStack() as loan:
+            self.job = await cache.copy_files(transport)
             module = await self._place_model(loan)
             return await self._score(module, class_weights, loan)
 
@@ -140,7 +138,7 @@ class Evaluator:
         sample = data.sample or await self._share_first_batch(data, module)
         if self._computes:
             place_loss_modules(self.job, module, sample)
-        self.job = self.job.add(label_weights=await _weigh_loss(transport, self.job, module, class_weights, sample))
+        self.job = self.job.add(loss=await _weigh_loss(transport, self.job, module, class_weights, sample))
         state = SavedState(module, is_sparing=True)
         if self._computes:
             loan.enter_context(RngState())
@@ -157,9 +155,9 @@ class Evaluator:
         await self._set_threads()
         if await run_and_broadcast(transport, partial(self._needs_one_batch, data, scoring.facts)):
             assert data.samples is not None
-            self.job = self.job.add(one_batch=read_as_one_batch(self.job, data.samples))
+            self.job = read_as_one_batch(self.job, data.samples)
             most = self.job.config.ranks.micro_batch or DEFAULT_MICRO_BATCH
-            self.job = self.job.add(micro_batches=self.job.with_micro_batches(most).objective)
+            self.job = self.job.with_micro_batches(most)
             scoring.job = self.job
             data = await plan_validation_data(transport, self.job, self._held_out) or data
         return await scoring.run(data)
@@ -228,7 +226,7 @@ class Evaluator:
     async def _plan_data(self, module: nn.Module) -> ValidationDataPlan:
         transport = self.transport
         trained = await run_and_broadcast(transport, lambda: get_trained_names(module) or find_names(self.job.data))
-        self.job = self.job.add(column_order=order_columns(self.job, trained))
+        self.job = order_columns(self.job, trained)
         scored_set = self.job.config.scored_set
         self._held_out = None
         train_sample = None
@@ -290,8 +288,8 @@ def _find_trained_weights(job: JobPlan, model: nn.Module | None) -> _ClassTables
 
 async def _weigh_loss(
     transport: Transport, job: JobPlan, module: nn.Module, trained: _ClassTables | None, sample: ProbeBatch
-) -> StepObjective:
-    """Return the objective with its class weights. Every rank must call this, with the `trained` weights of rank 0."""
+) -> Loss:
+    """Return the loss with its class weights. Every rank must call this, with the `trained` weights of rank 0."""
     if not trained:
         return await _count_labels(transport, job, module, "the model has none from a training")
     if job.config.scored_set is GIVEN_SET:  # whose model may have got another head since its training
@@ -308,17 +306,17 @@ async def _weigh_loss(
     assert isinstance(loss, LabelWeightedLoss)
     # The mean weight only scales gradients.
     scales = [OutputScale(torch.tensor(table, dtype=torch.float64, device="cpu"), 1.0) for table in trained]
-    return replace(job.objective, loss=LabelWeightedLoss(loss.unweighted, loss.weighting, scales))
+    return LabelWeightedLoss(loss.unweighted, loss.weighting, scales)
 
 
-async def _count_labels(transport: Transport, job: JobPlan, module: nn.Module, reason: str) -> StepObjective:
-    """Return the objective, with any balanced class weights counted from the labels. `reason` is for the warning."""
+async def _count_labels(transport: Transport, job: JobPlan, module: nn.Module, reason: str) -> Loss:
+    """Return the loss, with any balanced class weights counted from the labels. `reason` is for the warning."""
     counted = job
     source = "the training data"
     if job.config.scored_set is GIVEN_SET:
-        counted = job.trying(DataReaders(job.val_data, job.val_data), replace(job.files, train_files=job.val_files))
+        counted = job.add(data=job.val_data, train_files=job.val_files)
         source = GIVEN_SET.flag
-    objective = await resolve_weights(transport, counted, module)
+    loss = await resolve_weights(transport, counted, module)
     if has_balanced_weights(job) and transport.rank == 0:
         LOG.warning(
             "the balanced class weights count the labels of %s, since %s: for other weights, give --class-weights as "
@@ -326,7 +324,7 @@ async def _count_labels(transport: Transport, job: JobPlan, module: nn.Module, r
             source,
             reason,
         )
-    return objective
+    return loss
 
 
 def measure_worker(job: JobPlan, context: RankContext) -> dict[str, float]:

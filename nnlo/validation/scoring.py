@@ -129,12 +129,12 @@ class RankScoring:
         if self._computes:
             refuse_idle_amp(self._module, self.job.amp)
             job = adapter_of(self._module).adapt_job(self.job, self.sample)
-            placed = job.objective.to(device_of(self._module), self._module)
+            placed = job.with_placed_objective(device_of(self._module), self._module)
             loss = with_input_names(placed.loss, self._module, self.sample.feature_names)
             if loss.step.function(validates=True) and placed.metrics:
                 asked = () if placed.has_default_metrics else tuple(metric.name for metric in placed.metrics)
                 loss = loss.with_step(replace(loss.step, finds_output=True, asked_metrics=asked))
-            self.job = job.add(placed_objective=replace(placed, loss=loss))
+            self.job = placed.add(loss=loss)
 
     async def _learn_from(self, find_facts: Callable[[], StepFacts], ranks: Sequence[int]) -> None:
         """Call `find_facts` on `ranks`, and adapt the job on all ranks to what rank 0 has seen."""
@@ -148,8 +148,7 @@ class RankScoring:
 
         own = await run_on_all(self.transport, find)
         self.facts = facts = StepFacts(**(await all_gather_object(self.transport, asdict(own)))[0])
-        adapted = self.job.trying(adapt_to_facts(self.job, facts))
-        self.job = self.job.add(probed_objective=plan_joining(adapted, [facts], facts.calls_gather))
+        self.job = plan_joining(adapt_to_facts(self.job, facts), [facts], facts.calls_gather)
 
     async def _learn_sums(self, plan: ValidationDataPlan) -> None:
         """Tell all ranks which scores rank 0 finds to be sums over a batch."""
@@ -160,7 +159,7 @@ class RankScoring:
             return find_summed_scores(self.job, self._module, self.facts, plan, self.sample)
 
         summed = await run_and_broadcast(self.transport, find)
-        self.job = self.job.add(summed_scores=self.job.objective.with_step(summed_scores=tuple(summed)))
+        self.job = self.job.with_step(summed_scores=tuple(summed))
 
     def _run_first_batch(self, data: BatchFallback) -> StepFacts:
         batch = read_first_batch(self.job, data.open_loader())

@@ -40,7 +40,7 @@ from nnlo.loop.roles.step_log import STEP_LOG_SUMS, LoopStepLog
 from nnlo.loop.roles.sync_points import Announcer, Follower, IdleSyncPoints
 from nnlo.loop.state import LoopState
 from nnlo.manager.data_probe import count_dataset
-from nnlo.roles.context import RankContext, SavedRun, Waiting
+from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import UpdateFilter
 from nnlo.roles.coordinator.base import CoordinatorParts, Observers
 from nnlo.roles.heartbeats import HeartbeatReceiver, HeartbeatSender
@@ -219,7 +219,7 @@ class LoopRoles(TrainingKind):
             self.follower = follower
             follower.heartbeats = HeartbeatSender(transport, job.config.fault_tolerance.stall_timeout)
             self.claims = Claims(transport) if shares_by_speed else None
-            context = context.add(script_waiting=Waiting(follower.wait))
+            context = context.add(idle_wait=follower.wait)
         if context.resuming:
             context = await self._resume(transport, job, context, announcer, follower)
         await raise_on_all(transport, None)
@@ -280,7 +280,7 @@ class LoopRoles(TrainingKind):
                 if number == 1 and transport.shares_process:  # which needs no copy
                     self.restored = saved
                 await channel.send_tree(None if saved is self.restored else vars(saved))
-            context = context.add(script_states=SavedRun(True, states.for_roles))
+            context = context.add(restored=states.for_roles)
             if not context.layout.parameters:
                 states.for_roles.master.weights["vector"] = torch.zeros(0, device="cpu")
         if follower and (message := await follower.channel.receive_tree("the checkpoint")):
@@ -335,7 +335,7 @@ class AllreduceRoles(LoopRoles):
             await check_shared_folder(transport, job.config.checkpoints.checkpoint)
         layout = replace(context.layout, parameters=())
         turn = context.turn and ModelTurn(context.module, layout)
-        context = context.add(script_model=replace(context.model, layout=layout, turn=turn))
+        context = context.add(layout=layout, turn=turn)
         context.local_state.warns = False  # what the scripts change in frozen parameters, they change alike
         context.local_state.is_collected = False
         return await super().connect(transport, job, context)

@@ -10,15 +10,14 @@ from nnlo.comm.base import Transport
 from nnlo.data.arrays.names import DataNames, has_other_order
 from nnlo.data.sources import reorder_columns
 from nnlo.model.weight_files import get_trained_names
-from nnlo.training.plan.findings import DataReaders
 from nnlo.training.plan.job_plan import JobPlan
 
 
-def order_columns(job: JobPlan, known: DataNames) -> DataReaders:
-    """Return the training and validation data with their columns in the order of the `known` names."""
+def order_columns(job: JobPlan, known: DataNames) -> JobPlan:
+    """Return the job whose training and validation data have their columns in the order of the `known` names."""
     data = reorder_columns(job.data, known)
     val_data = data if job.val_data is job.data else reorder_columns(job.val_data, known)
-    return DataReaders(data, val_data)
+    return job.add(data=data, val_data=val_data)
 
 
 async def find_earlier_order(transport: Transport, job: JobPlan, module: nn.Module, names: DataNames) -> DataNames:

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import cached_property, partial
 from typing import TypeAlias
 
@@ -23,7 +22,6 @@ from nnlo.errors import DataError
 from nnlo.io_errors import suppress_bad_file
 from nnlo.logs import LOG
 from nnlo.training.config.scored_set import VALIDATION_SET, ScoredFiles
-from nnlo.training.plan.findings import Files
 from nnlo.training.plan.job_plan import JobPlan
 
 _Identities: TypeAlias = Mapping[str, Hashable]
@@ -197,13 +195,13 @@ def refuse_shared_rows(train_files: Sequence[str], reader: Data, given: ScoredFi
 
 def list_compared_files(job: JobPlan) -> tuple[list[str], list[str]]:
     """The training and the validation files that `separate_files` compares; none if it has nothing to decide."""
-    may_refuse = job.trains and any(given.files for given in job.files.scored_files)
+    may_refuse = job.trains and any(given.files for given in job.scored_files)
     train_files = job.train_files if may_refuse or any(map(_is_matched, job.train_files)) else []
     return train_files, job.val_files if train_files or any(map(_is_matched, job.val_files)) else []
 
 
-async def separate_files(transport: Transport, job: JobPlan) -> Files:
-    """Return the files without the names that a folder or a glob leaves out. Every rank must call this.
+async def separate_files(transport: Transport, job: JobPlan) -> JobPlan:
+    """Return the job without the files that a folder or a glob leaves out. Every rank must call this.
 
     `job` has all files of its lists. Rank 0 opens the files that are not `inspected`, or that have sources.
 
@@ -212,13 +210,12 @@ async def separate_files(transport: Transport, job: JobPlan) -> Files:
     """
     train_files, val_files = list_compared_files(job)
     if not (train_files or val_files):
-        return job.files
+        return job
     plain_train, plain_val = _list_plain(job, job.data), _list_plain(job, job.val_data)
     train, val = _Files(train_files, job.data, plain_train), _Files(val_files, job.val_data, plain_val)
     choose = partial(_choose_left_out, job, train, val, plain_val)
     left_train, left_val = await run_and_broadcast(transport, choose)
-    return replace(
-        job.files,
+    return job.add(
         train_files=_without(job.train_files, set(left_train)),
         val_files=_without(job.val_files, set(left_val)),
         left_out_files=tuple(left_train),
@@ -232,13 +229,12 @@ def _list_plain(job: JobPlan, reader: Data) -> _Identities:
 def _choose_left_out(job: JobPlan, train: _Files, val: _Files, plain_val: _Identities) -> list[list[str]]:
     """The training files and the validation files to leave out."""
     scored_sets = [
-        _open_scored(given, job.data, plain_val if given.files is job.val_files else None)
-        for given in job.files.scored_files
+        _open_scored(given, job.data, plain_val if given.files is job.val_files else None) for given in job.scored_files
     ]
     train_files = _select(train, scored_sets)
     val_files = _select(val, [])
     if job.trains:  # an evaluation may score the training files on purpose
-        for scored, given in zip(scored_sets, job.files.scored_files, strict=True):
+        for scored, given in zip(scored_sets, job.scored_files, strict=True):
             if scored.names and (job.request.validate_every != 0 or given.words is not job.config.scored_set):
                 _refuse_shared_rows(train, train_files, scored, given)
     left_out = _without(train.names, set(train_files))

@@ -16,6 +16,7 @@ from nnlo.manager.facts import check_facts
 from nnlo.manager.setup.attributes import AttributeFacts
 from nnlo.manager.setup.probe import ModelFacts, StepFacts, adapt_to_facts
 from nnlo.migrations.digests import adopt_earlier_layout
+from nnlo.model import Loss, Metric
 from nnlo.model.batch_step import IGNORED_LABEL, BatchWeight
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.running_statistics import find_norms
@@ -24,7 +25,6 @@ from nnlo.tensors.cuda_graphs import may_replay_graphs
 from nnlo.tensors.flat import Layout, StateChanges
 from nnlo.tensors.loss_modules import is_of_loss
 from nnlo.tensors.named import compute_checksum, named_buffers
-from nnlo.training.plan.findings import StepObjective
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.replay import FOLLOWS_BATCHES, read_recorded_run
 
@@ -34,7 +34,7 @@ class Agreement:
     """What all ranks have agreed on, after each has tried its model.
 
     Attributes:
-        objective: The loss and the metrics, adapted to what the step returns.
+        loss: Like the `metrics`, adapted to what the step returns.
         weight_index: Which of an update's sums is its weight in means; None if that is its number of samples.
         layout: Which parameters and buffers messages carry, and where.
         unused: The parameters that have got a gradient on no rank, if they were looked for.
@@ -42,7 +42,8 @@ class Agreement:
         changing_in_loss: The buffers and the attributes of loss modules that training changes.
     """
 
-    objective: StepObjective
+    loss: Loss
+    metrics: tuple[Metric, ...]
     weight_index: int | None
     layout: Layout
     unused: frozenset[str]
@@ -74,15 +75,14 @@ async def agree(
     validation = [StepFacts(**step) for step in validation_steps if step]
     learnt, of_worker, changed, loss_buffers = (set().union(*by_rank) for by_rank in names)
     changing_in_loss = tuple(sorted(filter(is_of_loss, learnt | of_worker | loss_buffers)))
-    job = job.trying(await run_on_all(transport, partial(_adapt_to_all, job, training, validation)))
+    job = await run_on_all(transport, partial(_adapt_to_all, job, training, validation))
     layout = await _agree_on_layout(transport, job, plan, module, facts, shares_loss)
     layout = replace(layout, keeps_addresses=may_replay_graphs(module))
     if await _follows_batches(transport, job):
         layout = replace(layout, norms=tuple(slots for _, slots in find_norms(module, layout)))
     unused = frozenset.intersection(*[frozenset(step.unused) for step in training] or [frozenset()])
-    return Agreement(
-        job.objective, job.weight_index, layout, unused, AttributeFacts(learnt, of_worker, changed), changing_in_loss
-    )
+    attributes = AttributeFacts(learnt, of_worker, changed)
+    return Agreement(job.loss, job.metrics, job.weight_index, layout, unused, attributes, changing_in_loss)
 
 
 async def _follows_batches(transport: Transport, job: JobPlan) -> bool:
@@ -94,13 +94,12 @@ async def _follows_batches(transport: Transport, job: JobPlan) -> bool:
     return job.algorithm.follows_batches
 
 
-def _adapt_to_all(job: JobPlan, training: Sequence[StepFacts], validation: Sequence[StepFacts]) -> StepObjective:
+def _adapt_to_all(job: JobPlan, training: Sequence[StepFacts], validation: Sequence[StepFacts]) -> JobPlan:
     names = sorted({", ".join(["loss", *sorted(step.names)]) for step in training})
     if len(names) > 1:
         raise OptionsError(
             f"the step returns {names[0]} for one batch and {names[1]} for another: return the same for all"
         )
-    objective = job.objective
     if training:
         weights = [step.weight for step in training if step.weight != BatchWeight.SAMPLES]
         first = max(training, key=lambda step: step.reads_divisor)  # a batch without labels may lack the cross entropy
@@ -109,13 +108,13 @@ def _adapt_to_all(job: JobPlan, training: Sequence[StepFacts], validation: Seque
         fits = all(step.fits_default_metrics for step in (*training, *validation))
         shown = max((*training, *validation), key=_rate_token_facts)
         facts = replace(facts, class_axis=shown.class_axis, unscored_label=shown.unscored_label)
-        objective = adapt_to_facts(job, replace(facts, fits_default_metrics=fits, pairing=shown.pairing))
+        job = adapt_to_facts(job, replace(facts, fits_default_metrics=fits, pairing=shown.pairing))
     if validation:
         summed = tuple(sorted({name for step in validation for name in step.summed_scores}))
-        objective = objective.with_step(validation_names=tuple(validation[0].names), summed_scores=summed)
-        metrics = (replace(metric, validation_threshold=validation[0].threshold) for metric in objective.metrics)
-        objective = replace(objective, metrics=tuple(metrics))
-    return objective
+        job = job.with_step(validation_names=tuple(validation[0].names), summed_scores=summed)
+        metrics = (replace(metric, validation_threshold=validation[0].threshold) for metric in job.metrics)
+        job = job.add(metrics=tuple(metrics))
+    return job
 
 
 def _rate_token_facts(step: StepFacts) -> tuple[bool, bool, bool]:

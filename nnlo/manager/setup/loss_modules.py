@@ -24,14 +24,13 @@ from nnlo.tensors.named import named_loss_buffers
 from nnlo.tensors.ownership import BorrowedModel
 from nnlo.tensors.placement import deep_copy, device_of, list_attribute_tensors, move_attributes
 from nnlo.torch_compat import own_buffers
-from nnlo.training.plan.findings import StepObjective
 from nnlo.training.plan.job_plan import JobPlan
 
 
 def borrow_loss_modules(
     transport: Transport, job: JobPlan, module: nn.Module, loan: ExitStack, turn: LossTurn | None = None
-) -> StepObjective:
-    """Link the loss modules to a rank's model until `loan` is closed; returns the objective that has them.
+) -> Loss:
+    """Link the loss modules to a rank's model until `loan` is closed; returns the loss that has them.
 
     Args:
         transport: All ranks of the job.
@@ -41,7 +40,7 @@ def borrow_loss_modules(
         turn: For a virtual rank beside rank 0, the turn within which it runs. Such a rank gets state of its own.
     """
     if transport.shares_process and transport.rank > 0:  # it has the model and the loss of rank 0
-        return job.objective
+        return job.loss
     models = list_models(job, transport.rank, module)
     loss = job.loss
     modules = given = find_loss_modules(loss, models)
@@ -54,7 +53,7 @@ def borrow_loss_modules(
     loan.enter_context(link_loss_modules(module, modules))
     for root in modules.roots.values():
         loan.callback(BorrowedModel(root).give_back)
-    return replace(job.objective, loss=loss)
+    return loss
 
 
 def _copy_loss(loss: Loss, models: Sequence[nn.Module]) -> Loss:

@@ -67,7 +67,6 @@ from nnlo.tensors.loss_modules import is_of_loss
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.structure import list_arrays
 from nnlo.text.formatting import format_size
-from nnlo.training.plan.findings import BatchDivision, DataReaders, StepObjective
 from nnlo.training.plan.job_plan import JobPlan
 
 #: Above this size, a global batch is gathered only if the user asks for it.
@@ -110,7 +109,7 @@ async def choose_loss_rule(
     state: SavedState,
     data: TrainingDataPlan,
     facts: StepFacts | None,
-) -> tuple[BatchDivision, StepObjective]:
+) -> JobPlan:
     """Decide which samples the loss sees, and whether batches have to be collated or computed whole.
 
     Every rank must call this. It may run the step on a few samples.
@@ -127,11 +126,11 @@ async def choose_loss_rule(
         OptionsError: On every rank, if the loss cannot get the samples that it needs.
     """
     if job.gather_loss is False and _divides(job):
-        job = job.trying(replace(job.batch_division, division=Division()))
+        job = job.add(division=Division())
     if not (_averages(job) or job.step_batches > 1 or job.data.is_full_batch):
-        return job.batch_division, job.objective
+        return job
     if job.division and job.division.collates_whole and _can_collate_whole(job):
-        job = _with_whole_collation(job)
+        job = job.add(collates_whole=True)
     compare = partial(_compare_parts, transport, state, data, facts, layout)
     choose = partial(_choose_gathering, transport, state, data, facts, compare)
     gathering, verdict = await choose(job)
@@ -140,7 +139,7 @@ async def choose_loss_rule(
     collates_whole = False
     may_help = verdict.needs_whole_collation or verdict.chooses_samples
     if may_help and _can_compute_whole(job, state) and _can_collate_whole(job):
-        collated, second = await choose(_with_whole_collation(job))
+        collated, second = await choose(job.add(collates_whole=True))
         if second.relation is Relation.FAILURE and verdict.relation is not Relation.FAILURE:
             second = second._replace(relation=Relation.PADDING)
         if verdict.needs_whole_collation or second.is_exact:  # a mere doubt must not stop a program that works
@@ -152,15 +151,15 @@ async def choose_loss_rule(
     conclude = partial(_conclude, gathering, verdict, collates_whole, state, warns=transport.rank == 0)
     job = await run_on_all(transport, conclude)
     signatures = tuple(signature for _, signature in verdict.forms)
-    job = job.trying(replace(job.batch_division, signatures=signatures, variables=tuple(verdict.variables)))
+    job = job.add(loss_signatures=signatures, step_variables=tuple(verdict.variables))
     if _divides(job) and job.algorithm.sync_every == 1:  # else an update has several batches
-        job = job.trying(job.objective.with_step(summed_numbers=tuple(verdict.summed_numbers)))
+        job = job.with_step(summed_numbers=tuple(verdict.summed_numbers))
     rule = job.loss_rule
     if job.data.is_full_batch and rule.gathers and not (rule.calls_gather or _accumulates(job)):
         can_cut = all(found.can_repeat for found in gathering.findings) and not gathering.failure_on_part
         if can_cut and data.samples > DEFAULT_MICRO_BATCH:
             job = job.with_micro_batches(DEFAULT_MICRO_BATCH)
-    return job.batch_division, plan_joining(job, gathering.steps, rule.calls_gather)
+    return plan_joining(job, gathering.steps, rule.calls_gather)
 
 
 async def _choose_gathering(
@@ -182,7 +181,7 @@ async def _choose_gathering(
         findings = [replace(found, **shown) for found in first]
         rule = await run_on_all(transport, partial(_decide, job, data, steps, findings, warns=transport.rank == 0))
         rule = _with_terms(replace(rule, most_bytes=rule.most_bytes * growth), job, steps[0])
-        return _Gathering(job.trying(replace(job.batch_division, loss_rule=rule)), steps, findings)
+        return _Gathering(job.add(loss_rule=rule), steps, findings)
 
     async def judge(gathering: _Gathering) -> PartsVerdict:
         return await compare(gathering) if _needs_verdict(gathering, state) else PartsVerdict()
@@ -238,7 +237,7 @@ def _stay_local(gathering: _Gathering, reads_form: bool = True) -> _Gathering:
     summary = "the loss gets each part: it is a mean over samples, whose outputs differ in length"
     rule = replace(job.loss_rule, most_bytes=0, is_required=False, summary=summary, decision="part")
     rule = rule if reads_form else replace(rule, reads_form=False, may_weigh_terms=False)
-    return gathering._replace(job=job.trying(replace(job.batch_division, loss_rule=rule)))
+    return gathering._replace(job=job.add(loss_rule=rule))
 
 
 def _needs_verdict(gathering: _Gathering, state: SavedState) -> bool:
@@ -301,7 +300,7 @@ def run_trial(
 ) -> PartsVerdict:
     """Compare a batch with its parts on this rank, in full precision if the step allows that."""
     with without_tf32():
-        return try_parts(job.with_loss(_choose_trial_loss(job, facts)), state, samples, buffers)
+        return try_parts(job.add(loss=_choose_trial_loss(job, facts)), state, samples, buffers)
 
 
 def describe_late_fault(job: JobPlan, facts: StepFacts, verdict: PartsVerdict) -> str:
@@ -368,11 +367,11 @@ def _divide(gathering: _Gathering, division: Division) -> JobPlan:
     is_known_sum = job.loss.reduction is LossReduction.SUM and _can_defer(job, gathering.steps[0])
     if division.adds_parts or (is_known_sum and not gathering.sees_batch):
         rule = replace(rule, most_bytes=math.inf, adds_parts=True, summary="the losses of the parts are added")
-        job = job.trying(job.objective.with_step(adds_parts=True))
+        job = job.with_step(adds_parts=True)
     if division.collates_whole:
         rule = replace(rule, summary="; ".join(filter(None, ["each batch is collated whole", rule.summary])))
-    job = job.trying(replace(job.batch_division, division=division, loss_rule=rule))
-    return job.trying(compute_whole(job, division.whole_reason)) if division.whole_reason else job
+    job = job.add(division=division, loss_rule=rule)
+    return job.add(whole_reason=compute_whole(job, division.whole_reason)) if division.whole_reason else job
 
 
 def _describe_fault(gathering: _Gathering, verdict: PartsVerdict, loss_cure: str) -> str:
@@ -449,10 +448,6 @@ def _can_collate_whole(job: JobPlan) -> bool:
     return _divides(job) and job.config.sample_sizes is None and not job.config.ranks.fixed_micro_batches
 
 
-def _with_whole_collation(job: JobPlan) -> JobPlan:
-    return job.trying(replace(job.batch_division, collates_whole=True))
-
-
 def _may_warn(gathering: _Gathering, state: SavedState) -> bool:
     """Return whether only a trial can tell if the loss is a mean."""
     job, steps, _ = gathering
@@ -463,13 +458,13 @@ def _may_warn(gathering: _Gathering, state: SavedState) -> bool:
     return not (is_known or is_manual or gathering.sees_batch)
 
 
-def plan_joining(job: JobPlan, steps: Sequence[StepFacts], calls_gather: bool) -> StepObjective:
-    """Return the objective whose step knows whether an evaluation has to join the outputs of its micro-batches."""
+def plan_joining(job: JobPlan, steps: Sequence[StepFacts], calls_gather: bool) -> JobPlan:
+    """Return the job whose step knows whether an evaluation has to join the outputs of its micro-batches."""
     cutter = job.loss.step.micro_batching
     if cutter is None:
-        return job.objective
+        return job
     cutter = replace(cutter, needs_whole=needs_whole_batch(job, steps, calls_gather))  # type: ignore[type-var]
-    return job.objective.with_step(micro_batching=cutter)
+    return job.with_step(micro_batching=cutter)
 
 
 def needs_whole_batch(job: JobPlan, steps: Sequence[StepFacts], calls_gather: bool) -> bool:
@@ -651,8 +646,8 @@ def _accumulates(job: JobPlan) -> bool:
     return job.loss.step.micro_batching is not None
 
 
-def read_as_one_batch(job: JobPlan, samples: int) -> DataReaders:
-    """Return the data with `samples` as their batch size, so that `--batch all` loads one unshuffled batch."""
+def read_as_one_batch(job: JobPlan, samples: int) -> JobPlan:
+    """Return the job with `samples` as its batch size, so that `--batch all` loads one unshuffled batch."""
 
     def enlarge(data: Data) -> Data:
         data = copy.copy(data)
@@ -663,9 +658,9 @@ def read_as_one_batch(job: JobPlan, samples: int) -> DataReaders:
 
     data = enlarge(job.data)
     if job.val_data is job.data:
-        return DataReaders(data, data)
+        return job.add(data=data, val_data=data)
     is_cut = job.val_data.is_full_batch and not job.val_data.makes_batches
-    return DataReaders(data, enlarge(job.val_data) if is_cut else job.val_data)
+    return job.add(data=data, val_data=enlarge(job.val_data) if is_cut else job.val_data)
 
 
 def pauses_for_gathers(job: JobPlan, plan: ExchangePlan) -> bool:

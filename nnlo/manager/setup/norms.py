@@ -17,14 +17,13 @@ from nnlo.model.step import in_mode
 from nnlo.model.sync_norm import list_norms
 from nnlo.model.sync_norm.layers import is_frozen
 from nnlo.roles.plan import ExchangePlan
-from nnlo.training.plan.findings import BatchDivision
 from nnlo.training.plan.job_plan import JobPlan
 
 
 def plan_norms(
     job: JobPlan, plan: ExchangePlan, module: nn.Module, data: TrainingDataPlan, warns: bool
-) -> tuple[BatchDivision, bool]:
-    """Return the division that the BatchNorm layers need, and whether the ranks have to meet at these layers.
+) -> tuple[str, bool]:
+    """Return the `whole_reason` that the BatchNorm layers need, and whether the ranks have to meet at these layers.
 
     The ranks that share a batch add up their statistics at each layer. With micro-batches, each rank takes whole ones
     instead. If the step cannot wait for other workers, a split batch is computed whole. Where ranks share batches,
@@ -34,7 +33,7 @@ def plan_norms(
         OptionsError: If `--sync-batchnorm` is given without split batches, and the workers cannot meet at the layers.
     """
     if not _list_shared_norms(job, module) or _may_leave_frozen_norms(job, module):
-        return job.batch_division, False
+        return job.whole_reason, False
     fixes = "; ".join(_list_fixes(job, plan))
     if fixes and not job.splits_batches and job.topology.workers > 1:
         if job.sync_batchnorm:
@@ -43,9 +42,9 @@ def plan_norms(
             LOG.warning("SyncBatchNorm normalises each worker's batch by itself here: to synchronise it, %s", fixes)
     if size := find_whole_micro_batch(job, module):
         _keep_micro_batches_whole(job, data, size, warns)
-        return job.batch_division, False
+        return job.whole_reason, False
     if not fixes or job.has_teams:  # the ranks of a team can meet in any mode
-        return job.batch_division, not job.kind.is_loop  # `Run.prepare` sets a loop's layers up
+        return job.whole_reason, not job.kind.is_loop  # `Run.prepare` sets a loop's layers up
     if _has_only_frozen_norms(job, module):
         fixes += ", or give --no-sync-batchnorm if all layers stay frozen"
     return compute_whole(job, f"BatchNorm cannot wait for the other workers in this step: {fixes}"), False

@@ -56,7 +56,6 @@ from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.rows import list_rows
 from nnlo.tensors.structure import copy_trial_batch, is_array, list_arrays, list_non_tensors, map_leaves, map_tensors
 from nnlo.torch_compat import has_nll_weights
-from nnlo.training.plan.findings import StepObjective
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.recorder import NON_METRIC_KEYS
 
@@ -155,11 +154,7 @@ def refuse_unused_methods(job: JobPlan, module: nn.Module) -> None:
     lines = {}
     if hasattr(module, "training_step") and job.loss.step.prefers_model_loss and not job.loss.step.training:
         lines["training_step"] = "step=lambda model, batch: model.training_step(batch, 0)"
-    if (
-        hasattr(module, "configure_optimizers")
-        and job.torch_optimizer is not None
-        and not job.method.is_optimizer_chosen
-    ):
+    if hasattr(module, "configure_optimizers") and job.torch_optimizer is not None and not job.is_optimizer_chosen:
         lines["configure_optimizers"] = "optimizer=lambda model: model.configure_optimizers()"
     if lines:
         raise OptionsError(
@@ -458,8 +453,8 @@ def run_loss(job: JobPlan, module: nn.Module, sample: ProbeBatch) -> None:
     _try_in_turn(run, list_trial_batches(sample, module))
 
 
-def adapt_to_facts(job: JobPlan, facts: StepFacts) -> StepObjective:
-    """Return the objective with its step configured from the trial's `facts`, and without default metrics that fail."""
+def adapt_to_facts(job: JobPlan, facts: StepFacts) -> JobPlan:
+    """Return the job with its step configured from the trial's `facts`, and without default metrics that fail."""
     step = replace(job.loss.step, input_names=tuple(facts.input_names), names=tuple(facts.names))
     step = replace(
         step, label_name=facts.label_name, weight=BatchWeight(facts.weight), ignored_label=facts.unscored_label
@@ -478,7 +473,7 @@ def adapt_to_facts(job: JobPlan, facts: StepFacts) -> StepObjective:
         is_weighed = step.weight in _TOKEN_WEIGHTS and step.ignored_label == IGNORED_LABEL
         tokens = TokenLayout(facts.class_axis, step.ignored_label, Pairing(facts.pairing), is_weighed)
         metrics = read_as_tokens(metrics, tokens)
-    return StepObjective(job.loss.with_step(step), metrics, job.has_default_metrics)
+    return job.add(loss=job.loss.with_step(step), metrics=metrics)
 
 
 def _with_divisor(step: BatchStep, has_class_weights: bool) -> BatchStep:

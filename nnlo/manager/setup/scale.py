@@ -18,14 +18,13 @@ from nnlo.options import build_options
 from nnlo.tensors.named import parameter_dtype
 from nnlo.text.formatting import pluralize
 from nnlo.training.config.core import OptimizerArguments, optimizer_settings, option_aliases
-from nnlo.training.plan.findings import Method
 from nnlo.training.plan.job_plan import JobPlan
 
 
-def fit_scale(job: JobPlan, data: TrainingDataPlan, module: nn.Module) -> Method:
-    """Return the method with `--scale auto` resolved for the batch count and the model. Raises OptionsError."""
+def fit_scale(job: JobPlan, data: TrainingDataPlan, module: nn.Module) -> JobPlan:
+    """Return the job with `--scale auto` resolved for the batch count and the model. Raises OptionsError."""
     if job.auto_scale is None or job.auto_scale.keeps_rate:
-        return job.method
+        return job
     optimizer = _find_model_optimizer(job, module)
     return job.choose_scale(job.auto_scale.earlier, data.batches, optimizer, _measure_width(module))
 
@@ -40,7 +39,7 @@ def _measure_width(module: nn.Module) -> float:
 
 def _find_model_optimizer(job: JobPlan, module: nn.Module) -> OptimizerSpec | None:
     """Return the model's default optimizer if `--scale auto` may use it in place of the workers' SGD, else None."""
-    if job.optimizer is not None or job.method.is_optimizer_chosen or job.topology.workers <= FEW_WORKERS:
+    if job.optimizer is not None or job.is_optimizer_chosen or job.topology.workers <= FEW_WORKERS:
         return None
     if parameter_dtype(module) not in (torch.float32, torch.float64):  # Adam's squares would underflow, or stall
         return None

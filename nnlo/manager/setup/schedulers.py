@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -26,6 +25,7 @@ from nnlo.optim.module_optimizer import explain_creation, undo_changes
 from nnlo.optim.optimizer_set import as_list
 from nnlo.optim.scheduler_config import SchedulerConfig, split_schedulers
 from nnlo.optim.scheduler_length import RunLength, UnclearInterval, describe_scheduler, find_interval, starts_at_zero
+from nnlo.optim.schedules import SchedulerFunction
 from nnlo.optim.wrappers import named_optimizers
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.controller import build_schedulers
@@ -33,23 +33,22 @@ from nnlo.roles.coordinator.idle_optimizer import IdleOptimizer
 from nnlo.runtime.rng import isolated_rng
 from nnlo.text.formatting import pluralize
 from nnlo.torch_compat import mark_stepped
-from nnlo.training.plan.findings import Schedulers
 from nnlo.training.plan.job_plan import JobPlan
 
 
-def adopt_schedulers(job: JobPlan, module: nn.Module) -> Schedulers:
-    """Return the schedulers that the user's optimizer function returns, or else the job's own schedulers.
+def adopt_schedulers(job: JobPlan, module: nn.Module) -> SchedulerFunction | None:
+    """Return what builds the schedulers that the user's optimizer function returns, or else the job's own schedulers.
 
     Raises:
         OptionsError: If the function fails, or the job has another scheduler or rate.
     """
     spec = job.torch_optimizer
     if spec is None or spec.kind is not None:
-        return job.schedulers
+        return job.scheduler
     _, configs = _call_function(job, spec, module)
     check_facts(job, {SCHEDULER: bool(configs or job.scheduler)})
     if not configs:
-        return job.schedulers
+        return job.scheduler
     if job.scheduler is not None:
         raise OptionsError(f"optimizer '{spec.name}' returns a scheduler, and the run has another: drop one of them")
     if "lr" in spec.settings:
@@ -58,24 +57,24 @@ def adopt_schedulers(job: JobPlan, module: nn.Module) -> Schedulers:
         )
     if job.scheduler_interval == "step" and all(config.interval == "epoch" for config in configs):
         raise OptionsError(f"optimizer '{spec.name}' returns the interval 'epoch': drop --scheduler-interval step")
-    return replace(job.schedulers, scheduler=partial(_create_schedulers, job, spec, module))
+    return partial(_create_schedulers, job, spec, module)
 
 
-async def settle_intervals(transport: Transport, job: JobPlan, context: RankContext) -> Schedulers:
-    """Return the schedulers, each with the interval at which it is stepped.
+async def settle_intervals(transport: Transport, job: JobPlan, context: RankContext) -> JobPlan:
+    """Return the job with the interval at which each scheduler is stepped.
 
     Raises:
         OptionsError: On every rank, if the user has to name the interval.
     """
     if job.scheduler is None:
-        return job.schedulers
+        return job
     chosen = await run_and_broadcast(transport, partial(_choose_intervals, job, context))
     interval = "step" if any(own == "step" for _, _, own in chosen) else "epoch"
-    return Schedulers(job.scheduler, interval, tuple(map(tuple, chosen)))
+    return job.add(scheduler_interval=interval, scheduler_intervals=tuple(map(tuple, chosen)))
 
 
 def _choose_intervals(job: JobPlan, context: RankContext) -> list[list[Any]]:
-    """Build the schedulers on trial, and return the entries of `Schedulers.scheduler_intervals`."""
+    """Build the schedulers on trial, and return the entries of `scheduler_intervals`."""
     run = measure_run(job, context.train_data)
     with isolated_rng(job.seed):
         configs = build_schedulers(job, context, IdleOptimizer(job, context))

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from torch import nn
 
 from nnlo.adapter import adapter_of
+from nnlo.algos import Algorithm
 from nnlo.algos.allreduce import Allreduce, AllreduceOptions
 from nnlo.combinations import MANUAL
 from nnlo.data.plan import TrainingDataPlan
@@ -20,14 +19,13 @@ from nnlo.roles.compute.compiled import require_compiler
 from nnlo.roles.plan import ExchangePlan, StepKind
 from nnlo.topology import Node
 from nnlo.torch_compat import BATCH_NORMS
-from nnlo.training.plan.findings import Method
 from nnlo.training.plan.job_plan import JobPlan
 
 
 def plan_steps(
     job: JobPlan, plan: ExchangePlan, model: OptimizedModel, module: nn.Module, data: TrainingDataPlan, node: Node
-) -> tuple[Method, ExchangePlan]:
-    """Return the method and its plan, adapted to manual optimization, a closure optimizer or `--batch all`, if used.
+) -> tuple[Algorithm, ExchangePlan]:
+    """Return the algorithm and its plan, adapted to manual optimization, a closure or `--batch all`, if used.
 
     Args:
         job: The job.
@@ -43,18 +41,18 @@ def plan_steps(
     check_facts(job, describe_steps(job, model))
     if job.config.devices.compile and node.worker:
         require_compiler(module)
-    method = job.method
+    algorithm = job.algorithm
     kind = StepKind.CLOSURE if model.needs_closure else StepKind.GRADIENT
     if isinstance(job.loss.step.training, TrialStep):
         kind = StepKind.MANUAL
-        method = _prepare_manual_step(job, job.loss.step.training, model, node.worker > 0 and data.sample is None)
-    elif model.needs_closure:
-        method = _with_allreduce(job, job.algorithm.sync_every)
+        algorithm = _prepare_manual_step(job, job.loss.step.training, model, node.worker > 0 and data.sample is None)
+    elif model.needs_closure:  # with one worker, plain allreduce steps exactly like Downpour
+        algorithm = Allreduce(AllreduceOptions(sync_every=job.algorithm.sync_every))
     if job.data.is_full_batch:
-        method = _prepare_full_batch(job, module, data, warns=node.rank == 0)
+        algorithm = _prepare_full_batch(job, module, data, warns=node.rank == 0)
     elif kind is StepKind.GRADIENT:
-        return method, plan
-    return method, ExchangePlan.of(method.algorithm, job.topology.workers, kind)
+        return algorithm, plan
+    return algorithm, ExchangePlan.of(algorithm, job.topology.workers, kind)
 
 
 def list_fixes_for_pausing(plan: ExchangePlan) -> list[str]:
@@ -72,14 +70,14 @@ def shares_weights(job: JobPlan, plan: ExchangePlan) -> bool:
     return job.loss.has_weightless_terms and has_parts and plan.step is StepKind.GRADIENT
 
 
-def _prepare_manual_step(job: JobPlan, step: TrialStep, model: OptimizedModel, lacks_samples: bool) -> Method:
+def _prepare_manual_step(job: JobPlan, step: TrialStep, model: OptimizedModel, lacks_samples: bool) -> Algorithm:
     spec = job.torch_optimizer
     assert spec is not None
     module = model.module
     model.optimizers = OptimizerSet(spec.name, step.create_optimizers, model, spec.clip)
     if job.algorithm.worker_optimizer is not None:
         job.algorithm.rate = model.optimizers.lr
-        return job.method
+        return job.algorithm
     if lacks_samples:
         raise OptionsError(
             f"{MANUAL} does not work with a worker that has no samples at all: start fewer workers, or give "
@@ -90,19 +88,14 @@ def _prepare_manual_step(job: JobPlan, step: TrialStep, model: OptimizedModel, l
             f"{MANUAL} does not work with one Keras model for several workers in one process: use mpirun, or give "
             "--mode local"
         )
-    return _with_allreduce(job, 1)
+    return Allreduce(AllreduceOptions(sync_every=1))
 
 
-def _prepare_full_batch(job: JobPlan, module: nn.Module, data: TrainingDataPlan, warns: bool) -> Method:
-    """Return the method for `--batch all`, which accumulates the gradients of a whole epoch for each optimizer step."""
+def _prepare_full_batch(job: JobPlan, module: nn.Module, data: TrainingDataPlan, warns: bool) -> Algorithm:
+    """Return the algorithm for `--batch all`, which accumulates the gradients of a whole epoch for each step."""
     size = job.data.batch_size
     has_batch_norm = any(isinstance(part, BATCH_NORMS) for part in module.modules())
     if warns and has_batch_norm and data.samples > size and not job.config.ranks.micro_batch:
         LOG.warning("--batch all: BatchNorm normalises each micro-batch of %d samples by itself", size)
     # One batch more than a generator can yield, so that a round sees its end.
-    return _with_allreduce(job, min(max(data.epoch_batches), data.samples + 1))
-
-
-def _with_allreduce(job: JobPlan, sync_every: int) -> Method:
-    """Return the method with plain allreduce as its algorithm, which with one worker steps exactly like Downpour."""
-    return replace(job.method, algorithm=Allreduce(AllreduceOptions(sync_every=sync_every)))
+    return Allreduce(AllreduceOptions(sync_every=min(max(data.epoch_batches), data.samples + 1)))

@@ -3,9 +3,9 @@
 Every rank takes the same steps, since most steps are collectives, and an error on any rank is raised on all ranks.
 A rank here is a role: if every process trains, process 0 takes the steps twice, as the coordinator and as rank 1.
 
-To add a step, write a function that returns what it finds, name the finding in `JobFindings`
-(`training/plan/findings.py`) or `RankFindings` (`roles/context.py`), and call the function in `set_up`, as in
-`job = job.add(name=await on_all(function, job))`. A plain value also needs a `FoundByStep` attribute in its holder.
+Each finding is named as the attribute of `JobPlan` or `RankContext` that holds it. A step that finds one value returns
+it, as in `job = job.add(scheduler=...)`. A step that finds several calls `add` itself and returns the holder, and a
+comment here names them. To add a step, declare its attributes in the holder, and call its function in `set_up`.
 """
 
 from __future__ import annotations
@@ -169,14 +169,14 @@ async def set_up(
         return run_on_rank_zero(transport, partial(step, *arguments, **keywords))
 
     # 1. Find the files, and follow the run that this job resumes or replays.
-    job = job.add(files=await session.find_files(transport, job, needs_val_files=rank == 0))
-    job = job.add(file_order=await follow_file_order(transport, job))
+    job = await session.find_files(transport, job, needs_val_files=rank == 0)  # train_files, val_files, inspected, ...
+    job = await follow_file_order(transport, job)  # train_files, file_listing
     cache = copies.enter_context(CachedFiles(job))
     if is_fit and (rank == 0 or node.worker):
         loan.enter_context(redirect_default_device(device))
     with if_slow("copying the data files"):
-        job = job.add(cached_files=await cache.copy_files(transport))
-        job = job.add(earlier_run=await follow_earlier_run(transport, job, loan))
+        job = await cache.copy_files(transport)  # train_files, val_files
+        job = await follow_earlier_run(transport, job, loan)  # earlier, seeds, algo, scale, loss_rule, division
     job = job.add(earlier_split=await find_training_split(transport, job))
 
     # 2. Check that the algorithm can run on the workers' devices, and plan the batches.
@@ -190,7 +190,7 @@ async def set_up(
         old_views = OldViews(list_models(job, rank, module) if is_fit else [])
         names = find_names(job.data, train_data.sample)
         if is_fit and (trained_names := await find_earlier_order(transport, job, module, names)):
-            job = job.add(column_order=order_columns(job, trained_names))
+            job = order_columns(job, trained_names)  # data, val_data
             with if_slow("inspecting the data"):
                 train_data, val_data = await preflight.plan_data(transport, job)
         note_training(module, job, find_names(job.data, train_data.sample), warns=rank == 0)
@@ -200,42 +200,41 @@ async def set_up(
             if rank == 0:
                 warn_of_hooks(job, module)
                 warn_of_labels_first(job.given_loss.name, job.given_loss.function)
-            job = job.add(loss_modules=await on_all(borrow_loss_modules, transport, job, module, loan, turn))
+            job = job.add(loss=await on_all(borrow_loss_modules, transport, job, module, loan, turn))
         await shape_and_place(transport, job, module, train_data.sample, torch.device(device))
         await on_all(place_loss_modules, job, module, train_data.sample)
         job = job.add(stored_shapes=await take_over_constants(transport, job, module))
 
     # 4. Fit the schedulers, the learning rate, the loss and the metrics to the model.
-    job = job.add(model_schedulers=await on_all(adopt_schedulers, job, module))
-    job = job.add(model_scale=await on_all(fit_scale, job, train_data, module))
+    job = job.add(scheduler=await on_all(adopt_schedulers, job, module))
+    job = await on_all(fit_scale, job, train_data, module)  # scale, auto_scale, algorithm
     if job.config.warmup_steps is not None:
         job = job.add(epoch_steps=count_epoch_steps(job, train_data))
     with if_slow("counting the labels"):
-        weighted = await resolve_weights(transport, job, module, is_replicated=train_data.is_replicated)
-        job = job.add(label_weights=weighted)
+        job = job.add(loss=await resolve_weights(transport, job, module, is_replicated=train_data.is_replicated))
     if adapter_of(module).is_keras:
-        job = job.add(keras_settings=await on_all(preflight.follow_keras, job, module, train_data.sample, rank == 0))
-    job = job.add(placed_objective=job.objective.to(torch.device(device), module))
+        job = await on_all(preflight.follow_keras, job, module, train_data.sample, rank == 0)  # loss, metrics, algo
+    job = job.with_placed_objective(torch.device(device), module)  # loss, metrics
 
     # 5. Try the step on a few samples, agree on what it changes, and decide how the workers divide a batch.
     if is_fit:
         with SavedState(module) as state:
             with if_slow("trying the model on a few samples"), watch_batch_axis(job, module, train_data) as axes:
                 facts = await preflight.probe(transport, job, state, train_data, val_data, old_views)
-            job = job.add(batch_axis=await follow_data(transport, job, train_data, axes))
+            job = job.add(whole_reason=await follow_data(transport, job, train_data, axes))
             with if_slow("comparing the models of the ranks"):
                 # In one process, a callback may change a buffer of the loss, which the worker then has to use.
                 has_hooks = CallbackList(session.reporting.callbacks).may_change_training
                 is_alone = transport.shares_process and transport.size == 2
                 agreement = await agree(transport, job, protocol, module, facts, shares_loss=is_alone and has_hooks)
                 follow_attributes(module, agreement.attributes.state)  # which the comparison with the parts reads
-                job = job.add(probed_objective=agreement.objective)
+                job = job.add(loss=agreement.loss, metrics=agreement.metrics)
                 job = job.add(changing_in_loss=agreement.changing_in_loss)
-                divided = await choose_loss_rule(transport, job, agreement.layout, state, train_data, facts.training)
-                job = job.add(divided_loss=divided)
+                # loss_rule, division, collates_whole, whole_reason, loss, loss_signatures, step_variables
+                job = await choose_loss_rule(transport, job, agreement.layout, state, train_data, facts.training)
                 if job.needs_all_samples:
                     samples = max(train_data.samples, (val_data and val_data.samples) or 0)
-                    job = job.add(one_batch=read_as_one_batch(job, samples))
+                    job = read_as_one_batch(job, samples)  # data, val_data
                 train_data, val_data = await preflight.plan_collation(transport, job, train_data, val_data)
         job = job.add(shares_by_default=await shares_by_default(transport, job, module, start.assignment.devices))
         if Observer.current:
@@ -243,26 +242,27 @@ async def set_up(
     else:
         with if_slow("comparing the models of the ranks"):
             agreement = await agree(transport, job, protocol, module, await on_all(preflight.assume_facts, module))
-            job = job.add(probed_objective=agreement.objective)
+            job = job.add(loss=agreement.loss, metrics=agreement.metrics)
 
     # 6. Try the optimizer, settle what a step exchanges, and connect the ranks.
     with if_slow("trying the optimizer, and connecting the ranks"):
         optimized = await on_all(preflight.describe_for_optimizer, job, agreement, module)
-        method, protocol = await on_all(plan_steps, job, protocol, optimized, module, train_data, node)
-        job = job.add(step_kind=method)
+        algorithm, protocol = await on_all(plan_steps, job, protocol, optimized, module, train_data, node)
+        job = job.add(algorithm=algorithm)
         if Observer.current:
             preflight.show_obstacles(Observer.current, job, protocol)
-        division, syncs_norms = await on_all(plan_norms, job, protocol, module, train_data, rank == 0)
-        job = job.add(batch_norm=division)
-        job = job.add(whole_batches=apply_whole(job, train_data, warns=rank == 0))
+        whole_reason, syncs_norms = await on_all(plan_norms, job, protocol, module, train_data, rank == 0)
+        job = job.add(whole_reason=whole_reason)
+        job = job.add(loss_rule=apply_whole(job, train_data, warns=rank == 0))
         if is_fit:
             is_one_worker = bool(job.whole_reason) or job.topology.workers == job.topology.processes == 1
             follow_state(module, agreement.attributes, is_one_worker)
         plan = await preflight.complete_plan(transport, job, protocol, agreement.weight_index, syncs_norms)
         preflight.seed_rank(transport, job)
-        links = await session.link_ranks(transport, job, plan, torch.device(device), loan)
-        model = preflight.hold_model(transport, job, module, torch.device(device), agreement.layout, optimized)
-        context = RankContext.of(plan, model, links, train_data, val_data)
+        context = RankContext(plan=plan, train_data=train_data, val_data=val_data, device=torch.device(device))
+        context = await session.link_ranks(transport, job, context, loan)  # exchange_group, team, signals, ...
+        context = context.add(module=module, layout=agreement.layout, optimized=optimized)
+        context = preflight.hold_model(transport, job, context)  # local_state, turn
         if job.topology.servers > 1:
             context = context.add(slices=await on_all(plan_slices, job, context))
         await segment_exchanges(job, context)
@@ -270,7 +270,7 @@ async def set_up(
             warn_of_unread_options(job, validates=val_data is not None)
             warn_of_few_batches(job, train_data.batches)
     if is_fit:
-        job = job.add(intervals=await settle_intervals(transport, job, context))
+        job = await settle_intervals(transport, job, context)  # scheduler_interval, scheduler_intervals
         for trainer in list_stand_ins(module):
             trainer.count_steps = partial(count_optimizer_steps, job, train_data.locator)
             trainer.step = job.loss.step
@@ -278,11 +278,11 @@ async def set_up(
             check_shards(job, plan, train_data)
 
     # 7. Decide where the centre weights lie. A server other than rank 0 gives its model up.
-    context = context.add(centre=await preflight.place_centre(transport, job, context, workers))
+    context = await preflight.place_centre(transport, job, context, workers)  # shared, barrier, common_weights, ...
     if node.role is Role.SERVER:
         loan.close()
-        context = context.add(server_model=without_model(job, context))
-    del module, model, old_views  # so that such a server frees its model now
+        context = without_model(job, context)  # module, local_state
+    del module, old_views  # so that such a server frees its model now
     session.keep_model_for_test(transport, context.module)
 
     # 8. Describe the run for its files, fix its length, and check the callbacks and the schedulers.
@@ -291,20 +291,20 @@ async def set_up(
     if rank == 0:
         select_saved_tensors(context.module, job.config.output.save_trainable_only)
     context = context.add(provenance=await on_rank_zero(describe_provenance, job, context, training, validation) or {})
-    job = job.add(run_length=await on_all(job.find_length, train_data.samples))
+    job = await on_all(job.with_length, train_data.samples)  # epochs, rounds_in_epochs, scale
     await on_rank_zero(session.check_callbacks, job, context)
     scheduler_length = await on_rank_zero(try_schedulers, job, context)
 
     # 9. Read the checkpoint to resume from; see `nnlo.checkpoint`.
     with if_slow("reading the checkpoint"):
-        context = context.add(saved_run=await session.read_checkpoint(transport, job, context, start.overwrite))
+        context = await session.read_checkpoint(transport, job, context, start.overwrite)  # resuming, restored
     context = context.add(checkpointing=context.resuming or job.config.checkpoints.checkpoint is not None)
 
     # 10. Choose the order of the samples, and each worker's part of a batch. A resumed run keeps its order.
     context = context.add(read_ahead=await prepare_shares(transport, job, context))
     with if_slow("choosing the order of the samples"):
-        context = context.add(sample_order=await choose_order(transport, job, context, loan))
-        context = context.add(sample_sizes=await prepare_sizes(transport, job, context))
+        context = context.add(train_data=await choose_order(transport, job, context, loan))
+        context = context.add(train_data=await prepare_sizes(transport, job, context))
     if (source := context.train_data.source) and isinstance(source.data, H5Data):
         source.data.keep_labels({})  # only the set-up needs them
 
@@ -317,11 +317,11 @@ async def set_up(
     context = context.add(shares_cores=await session.check_cores(transport, start.places, threads))
     context = context.add(ranks_on_device=start.assignment.ranks_on_own_device)
     context = context.add(message_order=await session.order_messages(transport, job, context, threads))
-    context = context.add(route=await choose_route(session.world, transport, job, context))
+    context = await choose_route(session.world, transport, job, context)  # torch_group, group_advice, plan
     session.adapt_to_group(transport, job, context, connection)
     if is_fit and context.plan.route:
         has_group = context.torch_group is not None
-        context = context.add(routed_data=await follow_torch_group(transport, job, context.train_data, has_group))
+        context = context.add(train_data=await follow_torch_group(transport, job, context.train_data, has_group))
 
     # 13. Start the data and the optimizer where the earlier run has left them, and prepare the rescue checkpoint.
     await start_generator(transport, job, context.train_data, context.restored)

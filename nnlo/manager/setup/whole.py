@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
 
 from torch import nn
 
@@ -20,20 +19,15 @@ from nnlo.logs import LOG
 from nnlo.manager.setup.probe import list_trial_batches
 from nnlo.model.global_batch.gathered_loss import LossRule
 from nnlo.model.global_batch.time_axis import watch_time_axis
-from nnlo.training.plan.findings import BatchDivision
 from nnlo.training.plan.job_plan import JobPlan
 
 
-def compute_whole(job: JobPlan, reason: str) -> BatchDivision:
-    """Return the division in which one rank computes each batch whole. Every rank must make the same call.
+def compute_whole(job: JobPlan, reason: str) -> str:
+    """Return the job's next `whole_reason`: `reason`, as "cause: cure", unless its batches have no parts anyway.
 
-    The division stays as it is if batches have no parts, as after an earlier call.
-
-    Args:
-        job: The job, at any point of the set-up before `apply_whole`.
-        reason: The cause and the cure, as "cause: cure", for the warning.
+    Every rank must make the same call, before `apply_whole`.
     """
-    return job.batch_division if job.batch_parts == 1 else replace(job.batch_division, whole_reason=reason)
+    return job.whole_reason if job.batch_parts == 1 else reason
 
 
 @contextmanager
@@ -47,8 +41,8 @@ def watch_batch_axis(job: JobPlan, module: nn.Module, data: TrainingDataPlan) ->
         yield findings
 
 
-async def follow_data(transport: Transport, job: JobPlan, data: TrainingDataPlan, findings: list[str]) -> BatchDivision:
-    """Return the division, with whole batches if they cannot be cut, or if `watch_batch_axis` has `findings`.
+async def follow_data(transport: Transport, job: JobPlan, data: TrainingDataPlan, findings: list[str]) -> str:
+    """Return the `whole_reason`, which has a value if batches cannot be cut, or if `watch_batch_axis` has `findings`.
 
     Every rank must call this.
     """
@@ -56,7 +50,7 @@ async def follow_data(transport: Transport, job: JobPlan, data: TrainingDataPlan
         return compute_whole(job, data.whole_reason)
     if _cuts_ready_batches(job, data) and (found := list(filter(None, await all_gather_object(transport, findings)))):
         return compute_whole(job, f"{found[0][0]}: put the samples first, or give a DataLoader of single samples")
-    return job.batch_division
+    return job.whole_reason
 
 
 def _cuts_ready_batches(job: JobPlan, data: TrainingDataPlan) -> bool:
@@ -66,10 +60,10 @@ def _cuts_ready_batches(job: JobPlan, data: TrainingDataPlan) -> bool:
     return data.cut is not None and data.is_replicated
 
 
-def apply_whole(job: JobPlan, data: TrainingDataPlan, warns: bool) -> BatchDivision:
-    """If batches are computed whole, tell this worker's cut, and warn; returns the final division."""
+def apply_whole(job: JobPlan, data: TrainingDataPlan, warns: bool) -> LossRule:
+    """If batches are computed whole, tell this worker's cut, and warn; returns the final `loss_rule`."""
     if not job.whole_reason:
-        return job.batch_division
+        return job.loss_rule
     assert data.cut is not None
     data.cut.is_whole = True
     if warns:
@@ -77,4 +71,4 @@ def apply_whole(job: JobPlan, data: TrainingDataPlan, warns: bool) -> BatchDivis
         LOG.warning("%s computes each batch whole, so more ranks bring no speed: %s", who, job.whole_reason)
     has_micro_batches = job.loss.step.micro_batching is not None or job.data.is_full_batch
     needs_rule = has_micro_batches or job.step_batches > 1
-    return job.batch_division if needs_rule else replace(job.batch_division, loss_rule=LossRule())
+    return job.loss_rule if needs_rule else LossRule()

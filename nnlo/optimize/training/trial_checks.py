@@ -48,7 +48,6 @@ from nnlo.training.config.run_config import RunConfig
 from nnlo.training.config.scored_set import ScoredFiles
 from nnlo.training.default_mode import settle_mode
 from nnlo.training.metric_monitor import find_metric_name
-from nnlo.training.plan.findings import Files
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.stopping import EarlyStopping, TargetMetric
 from nnlo.validation.data import find_training_split
@@ -259,6 +258,6 @@ async def _prepare_check(transport: Transport, manager: MPIManager) -> Callable[
         return None
     train_list = manager.train_list
     files = [] if train_list is None else list_training_files(train_list, job.data, manager.job.scored_files)
-    job = job.add(files=Files(files))
+    job = job.add(train_files=files, val_files=[])
     plan = await plan_training_data(transport, job)
     return partial(check_held_out, job, plan, fingerprint_training_data(transport, job, plan))

@@ -541,7 +541,7 @@ def build_schedulers(job: JobPlan, context: RankContext, idle: IdleOptimizer) ->
         configs = [SchedulerConfig(built, job.scheduler_interval)]
     else:
         raise OptionsError("scheduler: the function must return an lr_scheduler for the optimizer that it is given")
-    for config, (_, _, interval) in zip(configs, job.schedulers.scheduler_intervals, strict=False):
+    for config, (_, _, interval) in zip(configs, job.scheduler_intervals, strict=False):
         config.interval = interval
     for config in configs:
         config.monitor = _find_monitor(job, context, config) if config.is_plateau else None

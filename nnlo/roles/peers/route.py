@@ -14,8 +14,7 @@ from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
 from nnlo.roles.compute.buckets import find_bucket_obstacle
-from nnlo.roles.context import RankContext, Route
-from nnlo.roles.plan import ExchangePlan
+from nnlo.roles.context import RankContext
 from nnlo.runtime.accelerator import has_streams
 from nnlo.topology import Role
 from nnlo.training.plan.job_plan import JobPlan
@@ -23,25 +22,23 @@ from nnlo.training.plan.job_plan import JobPlan
 FLAG = "--collective-backend"
 
 
-async def choose_route(
-    world: World, transport: Transport, job: JobPlan, context: RankContext
-) -> tuple[Route, ExchangePlan]:
-    """Return the workers' group in torch.distributed, if they can have one, and the plan that names the route.
+async def choose_route(world: World, transport: Transport, job: JobPlan, context: RankContext) -> RankContext:
+    """Return the context with the workers' group in torch.distributed, if any, and a plan that names the route.
 
     Every rank of the job calls this. All raise the same OptionsError if their `--collective-backend` cannot be had.
     """
     wanted = job.config.ranks.collective_backend
-    plain = Route(None, None if job.config.ranks.team_backend == "mpi" else TEAMS_ADVICE)
+    context = context.add(group_advice=None if job.config.ranks.team_backend == "mpi" else TEAMS_ADVICE)
     if context.plan.pattern is not Pattern.COLLECTIVE:
-        return plain, context.plan
+        return context
     if wanted == "mpi-native":
         transport.use_native_collectives()
     is_worker = job.topology.nodes[transport.rank].role is Role.WORKER
     kinds = set(await all_gather_object(transport, context.device.type if is_worker else None)) - {None}
     if wanted != "torch" and (kinds == {"cpu"} or job.topology.workers == 1):
-        return plain, context.plan
+        return context
     if wanted in ("mpi", "mpi-native"):
-        return plain, replace(context.plan, route="through the host and MPI")
+        return context.add(plan=replace(context.plan, route="through the host and MPI"))
     kind = min(kinds)
     backend = default_backend(kind)
     obstacle = "their devices are of several types" if len(kinds) > 1 else _find_job_obstacle(world, transport, job)
@@ -51,7 +48,7 @@ async def choose_route(
         place = (job.topology.nodes[transport.rank].worker - 1, job.topology.workers)
         if all(await all_gather_object(transport, not is_worker or has_place_in_group(*place, str(backend)))):
             group = TorchGroup(context.device, is_borrowed=True) if is_worker else None
-            return Route(group, plain.group_advice), replace(context.plan, route=f"by {backend}")
+            return context.add(torch_group=group, plan=replace(context.plan, route=f"by {backend}"))
     if obstacle is None:
         obstacle = await find_obstacle(transport, str(backend), context.device if is_worker else None)
     if obstacle is None:
@@ -61,7 +58,8 @@ async def choose_route(
             group = await create_torch_group(
                 transport, workers, str(backend), context.device, timeout, warning=WORKERS_ADVICE.after_use
             )
-            return Route(group, WORKERS_ADVICE), replace(context.plan, route=f"by {backend}")
+            plan = replace(context.plan, route=f"by {backend}")
+            return context.add(torch_group=group, group_advice=WORKERS_ADVICE, plan=plan)
         except OptionsError as error:
             obstacle = str(error)
     if wanted == "torch":
@@ -71,7 +69,7 @@ async def choose_route(
     if has_choice and transport.rank == 0:
         slower = f"the workers exchange through the host and MPI, which is slower than {backend}"
         warn_once(f"{obstacle}, so {slower}: if that is meant, give {FLAG} mpi")
-    return plain, replace(context.plan, route=f"through the host and MPI ({obstacle})")
+    return context.add(plan=replace(context.plan, route=f"through the host and MPI ({obstacle})"))
 
 
 def describe_missing_overlap(transport: Transport, job: JobPlan, context: RankContext) -> str:

@@ -24,7 +24,7 @@ from nnlo.compress.base import Scope, SliceableCodec
 from nnlo.errors import OptionsError
 from nnlo.model.local_state import LocalState
 from nnlo.optim.module_optimizer import explain_inseparable
-from nnlo.roles.context import RankContext, RankModel
+from nnlo.roles.context import RankContext
 from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.named import copy_structure, with_data, without_values
@@ -106,8 +106,8 @@ def slice_wire(job: JobPlan, whole: Layout, part: LayoutSlice) -> WireFormat:
     return replace(wire, sums=wire.sums + sends_norm(job), update_codec=codec)
 
 
-def without_model(job: JobPlan, context: RankContext) -> RankModel:
-    """Return what a server other than rank 0 keeps of the model: its shapes, if the server's optimizer needs them."""
+def without_model(job: JobPlan, context: RankContext) -> RankContext:
+    """Return the context of a server other than rank 0. It keeps the model's shapes if its optimizer needs them."""
     module = nn.Module()
     if adapter_of(context.module).uses_keras_optimizer(job):  # all ranks share its state, by way of the model
         module = context.module
@@ -115,4 +115,4 @@ def without_model(job: JobPlan, context: RankContext) -> RankModel:
         module = copy_structure(context.module, lambda tensor: with_data(tensor, without_values(tensor)))
     if not context.optimized.gives_module:
         context.optimized.module = module
-    return replace(context.model, module=module, local_state=LocalState(nn.Module(), context.layout))
+    return context.add(module=module, local_state=LocalState(nn.Module(), context.layout))

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import replace
-from typing import Any, Unpack
+from dataclasses import dataclass, replace
+from typing import Any
 from weakref import WeakValueDictionary
 
 import torch
@@ -16,12 +16,14 @@ from nnlo.algos.scaling import Situation
 from nnlo.data.base import Data
 from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.datasets.wrappers import DatasetData
+from nnlo.data.h5 import H5Data
 from nnlo.data.partition import DataSplit
 from nnlo.data.schema import FileSummary
 from nnlo.model import Loss, Metric, ModelBuilder
 from nnlo.model.global_batch.gathered_loss import Division, LossRule
 from nnlo.model.metric_sums import LEAST_PART_WEIGHT, LEAST_WEIGHT, weight_index
 from nnlo.model.metrics import batch_metrics
+from nnlo.model.replica import place_objective
 from nnlo.model.step import sum_names
 from nnlo.optim import OptimizerSpec
 from nnlo.optim.groups import OptimizedModel
@@ -31,114 +33,154 @@ from nnlo.tensors.flat import Layout
 from nnlo.topology import Topology
 from nnlo.training.algo import Algo
 from nnlo.training.config.run_config import RunConfig
+from nnlo.training.config.scored_set import ScoredFiles
 from nnlo.training.job import Job, with_micro_batches
 from nnlo.training.kind import TrainingKind
-from nnlo.training.plan.findings import (
-    BatchDivision,
-    DataReaders,
-    EarlierRun,
-    Files,
-    JobFindings,
-    JobLength,
-    Method,
-    Schedulers,
-    StepObjective,
-)
-from nnlo.training.plan.holder import FieldOf, FindingHolder, FoundByStep, ObjectOf
+from nnlo.training.plan.holder import FindingHolder
 from nnlo.training.scale import AutoScale, Scale
 from nnlo.training.seeds import JobSeeds, SeedPurpose, derive_seed
+
+
+@dataclass(frozen=True)
+class EarlierRun:
+    """What a job has to keep of the run that it resumes or replays. A new run has the defaults.
+
+    Attributes:
+        stored_digest: The `Layout.digest` of the earlier run.
+        keeps_pipeline: Whether a pipelined worker keeps its last update at a stop, and a single worker its own buffers.
+            False only in the replay of a record without the key `WHOLE_PIPELINE`.
+        has_unseeded_order: Whether the earlier run has read a `PyDataset` in the dataset's own order, with hooks that
+            the run's seed does not reach. The position within an epoch refers to that order.
+        has_separate_parts: Whether each rank of a team has computed its part by itself, with neither gathers nor
+            synchronised BatchNorm. True only in the replay of a record without the key `loss_gets`.
+        generator_state: The first state of the user's generator that orders split batches, in base64; a new run has
+            such a state too.
+        averages_sums: Whether the earlier run has weighted a summed validation score like a mean. Its best scores and
+            its patiences compare only with such scores. True only for a run without the key `COUNTS_SUMS`.
+    """
+
+    stored_digest: str | None = None
+    keeps_pipeline: bool = True
+    has_unseeded_order: bool = False
+    has_separate_parts: bool = False
+    generator_state: str | None = None
+    averages_sums: bool = False
 
 
 class JobPlan(FindingHolder):
     """The user's `Job` with the findings of the set-up so far, and what follows from both.
 
-    Each attribute names the object that it comes from, whose class describes it. `JobFindings` lists the steps that
-    decide these objects. Before its first step, an object says what the user has asked for; `Files` cannot be read.
-
-    Attributes:
-        trains: False if the job only evaluates.
-        earlier_split: The entry "split" of the provenance of the weights that the job starts from, if there is one.
-        stored_shapes: The `Layout.shapes_digest` of the resumed run, if the model has got that run's constants.
-        changing_in_loss: The buffers and the attributes of loss modules that training changes.
-        epoch_steps: The steps of an epoch; only `warmup_steps` needs them.
-        shares_by_default: Whether all ranks validate although the user has not asked for that.
+    Until a step decides otherwise, an attribute says what the user has asked for; see `Job` for those of the same name.
     """
 
-    request = ObjectOf(Job)
-    config = FieldOf[RunConfig](Job)
-    topology = FieldOf[Topology](Job)
-    kind = FieldOf[TrainingKind](Job)
-    amp = FieldOf[torch.dtype | None](Job)
-    data_split = FieldOf[DataSplit | None](Job)
-    snapshots_per_epoch = FieldOf[int](Job)
-    built_modules = FieldOf[WeakValueDictionary[int, nn.Module]](Job)
+    request: Job
+    trains: bool  # False if the job only evaluates
+    config: RunConfig
+    topology: Topology
+    kind: TrainingKind
+    amp: torch.dtype | None
+    data_split: DataSplit | None
+    snapshots_per_epoch: int
+    built_modules: WeakValueDictionary[int, nn.Module]
+    seeds: JobSeeds
 
-    files = ObjectOf(Files)
-    train_files = FieldOf[list[str]](Files)
-    val_files = FieldOf[list[str]](Files)
+    # What this rank reads.
+    data: Data
+    val_data: Data
+    train_files: list[str]
+    val_files: list[str]
+    left_out_files: tuple[str, ...] = ()  # those of the training's folder or glob that are not among `train_files`
+    scored_files: tuple[ScoredFiles, ...] = ()  # the validation and test files, which training must not overlap with
+    inspected: tuple[tuple[Data, Mapping[str, FileSummary]], ...] = ()  # readers, with what they have inspected already
+    inspector: H5Data | None = None  # the copy of the training reader that holds the inspected files open
+    file_listing: Mapping[str, Any] | None = None  # what a checkpoint keeps of the names and the order of `train_files`
 
-    data = FieldOf[Data](DataReaders)
-    val_data = FieldOf[Data](DataReaders)
+    # What the job keeps of earlier runs.
+    earlier: EarlierRun = EarlierRun()
+    earlier_split: dict[str, Any]  # the entry "split" in the provenance of the initial weights; empty without one
+    stored_shapes: str | None  # the resumed run's `Layout.shapes_digest`, if the model has got that run's constants
 
-    seeds = ObjectOf(JobSeeds)
-    earlier = ObjectOf(EarlierRun)
+    # How gradients become new weights.
+    builder: ModelBuilder  # which may have an optimizer for its model
+    algo: Algo  # what `algorithm` and `optimizer` were built from
+    algorithm: Algorithm
+    optimizer: OptimizerSpec | None  # the master's; None if the mode has none
+    is_optimizer_chosen: bool
+    has_user_rate: bool  # whether the learning rate is the user's choice
+    auto_scale: AutoScale | None  # the request to fit the job to its number of workers
+    scale: Scale | None  # the answer to `auto_scale`; None if nothing changes
+    scheduler: SchedulerFunction | None  # builds the schedulers for an optimizer
+    scheduler_interval: str | None  # "step" if any scheduler steps after each update, else "epoch"; None if undecided
+    scheduler_intervals: tuple[tuple[str, int | None, str], ...] = ()  # the class, any length and the interval of each
 
-    method = ObjectOf(Method)
-    algo = FieldOf[Algo](Method)
-    algorithm = FieldOf[Algorithm](Method)
-    optimizer = FieldOf[OptimizerSpec | None](Method)
-    builder = FieldOf[ModelBuilder](Method)
-    auto_scale = FieldOf[AutoScale | None](Method)
-    scale = FieldOf[Scale | None](Method)
+    # What a step computes.
+    loss: Loss  # which also knows how to call the model
+    metrics: tuple[Metric, ...]
+    has_default_metrics: bool  # the user has named no metrics, so those that do not fit the model are dropped
+    changing_in_loss: tuple[str, ...] = ()  # the buffers and the attributes of loss modules that training changes
 
-    schedulers = ObjectOf(Schedulers)
-    scheduler: FieldOf[SchedulerFunction | None] = FieldOf(Schedulers)
-    scheduler_interval = FieldOf[str | None](Schedulers)
+    # How the workers divide a batch, so that its parts give the result of one process.
+    collates_whole: bool  # whether a batch is collated whole, and then cut by its rows
+    loss_rule: LossRule = LossRule()  # which samples the loss sees
+    division: Division | None = None  # what the trial of this run, or of the earlier run, has decided
+    whole_reason: str = ""  # why one rank computes each shared batch whole, and the cure; empty while they are divided
+    loss_signatures: tuple[int, ...] = ()  # the `Form.signature` of each form that this run's trial has found right
+    step_variables: tuple[str, ...] = ()  # the paths of the user's variables that a step has changed in that trial
+    shares_by_default: bool = False  # whether all ranks validate although the user has not asked for that
 
-    objective = ObjectOf(StepObjective)
-    loss = FieldOf[Loss](StepObjective)
-    metrics = FieldOf[tuple[Metric, ...]](StepObjective)
-    has_default_metrics = FieldOf[bool](StepObjective)
-
-    batch_division = ObjectOf(BatchDivision)
-    collates_whole = FieldOf[bool](BatchDivision)
-    loss_rule = FieldOf[LossRule](BatchDivision)
-    division = FieldOf[Division | None](BatchDivision)
-    whole_reason = FieldOf[str](BatchDivision)
-
-    epochs = FieldOf[int](JobLength)
-    rounds_in_epochs = FieldOf[float | None](JobLength)
-
-    trains = FoundByStep[bool]()
-    earlier_split = FoundByStep[dict[str, Any]](default={})
-    stored_shapes = FoundByStep[str | None]()
-    changing_in_loss = FoundByStep[tuple[str, ...]](default=())
-    epoch_steps = FoundByStep[int](default=1)
-    shares_by_default = FoundByStep[bool](default=False)
+    # How long the job trains.
+    epochs: int  # with `rounds`, the epochs that the rounds reach into
+    rounds_in_epochs: float | None = None  # the length of `rounds` in epochs, with a fraction
+    epoch_steps: int = 1  # the steps of an epoch; only `warmup_steps` needs them
 
     @classmethod
     def of(cls, job: Job, trains: bool = True) -> JobPlan:
         """Return the plan before any step of the set-up. Raises OptionsError."""
-        config = job.config
-        return cls({"trains": trains}).trying(
-            job,
-            DataReaders(job.data, job.val_data),
-            job.seeds,
-            EarlierRun(),
-            Method.of(job.algo, config, job.builder, job.is_optimizer_chosen),
-            Schedulers(job.scheduler, config.scheduler_interval),
-            StepObjective(job.loss, job.metrics, job.has_default_metrics),
-            BatchDivision(config.ranks.collate_whole),
-            JobLength(job.epochs),
+        return cls(
+            request=job,
+            trains=trains,
+            config=job.config,
+            topology=job.topology,
+            kind=job.kind,
+            amp=job.amp,
+            data_split=job.data_split,
+            snapshots_per_epoch=job.snapshots_per_epoch,
+            built_modules=job.built_modules,
+            seeds=job.seeds,
+            data=job.data,
+            val_data=job.val_data,
+            earlier_split={},
+            builder=job.builder,
+            is_optimizer_chosen=job.is_optimizer_chosen,
+            scheduler=job.scheduler,
+            scheduler_interval=job.config.scheduler_interval,
+            loss=job.loss,
+            metrics=job.metrics,
+            has_default_metrics=job.has_default_metrics,
+            collates_whole=job.config.ranks.collate_whole,
+            epochs=job.epochs,
+        ).with_algo(job.algo)
+
+    def with_algo(self, algo: Algo) -> JobPlan:
+        """Return the plan with the mode and the optimizer of `algo`, not yet scaled."""
+        has_scheduler = bool(self.config.scheduler or self.builder.get_scheduler)
+        return self.add(
+            algo=algo,
+            algorithm=algo.algorithm,
+            optimizer=algo.optimizer,
+            has_user_rate=has_scheduler or algo.has_user_rate,
+            auto_scale=algo.auto_scale(has_scheduler, self.config.has_warmup),
+            scale=None,
         )
 
-    def add(self, **findings: Unpack[JobFindings]) -> JobPlan:
-        """Return the plan with what a step of the set-up has found."""
-        return self._add(findings)
+    def with_step(self, **changes: Any) -> JobPlan:
+        """Return the plan with these fields of the loss's `BatchStep`."""
+        return self.add(loss=self.loss.with_step(replace(self.loss.step, **changes)))
 
-    def with_loss(self, loss: Loss) -> JobPlan:
-        """Return a copy with which a step can try out another loss."""
-        return self.trying(replace(self.objective, loss=loss))
+    def with_placed_objective(self, device: torch.device, module: nn.Module) -> JobPlan:
+        """Return the plan for `module` on `device`, with copies of the loss and the metrics where they have to move."""
+        loss, metrics = place_objective(self.loss, self.metrics, device, module)
+        return self.add(loss=loss, metrics=metrics)
 
     @property
     def given_loss(self) -> Loss:
@@ -253,7 +295,7 @@ class JobPlan(FindingHolder):
 
     def with_micro_batches(self, most: int) -> JobPlan:
         """Return a copy whose model gets at most so many samples at once."""
-        return self.with_loss(with_micro_batches(self.loss, most, self.data))
+        return self.add(loss=with_micro_batches(self.loss, most, self.data))
 
     @property
     def rounds(self) -> int | None:
@@ -274,8 +316,8 @@ class JobPlan(FindingHolder):
         batches: float = math.inf,
         optimizer: OptimizerSpec | None = None,
         width: float = 1.0,
-    ) -> Method:
-        """Return the method after `auto_scale`. The set-up asks before it plans the data, and again afterwards.
+    ) -> JobPlan:
+        """Return the plan after `auto_scale`. The set-up asks before it plans the data, and again afterwards.
 
         Args:
             earlier: The fingerprint of the run that the job resumes.
@@ -287,10 +329,10 @@ class JobPlan(FindingHolder):
             OptionsError: If the scale contradicts the user's options.
         """
         if self.auto_scale is None or self.data.is_full_batch or self.splits_batches:  # batches that do not grow
-            return self.method
+            return self
         spec = self.torch_optimizer
         if spec and spec.kind and issubclass(spec.kind.torch_class, torch.optim.LBFGS):  # its step has its own length
-            return self.method
+            return self
         kind = self.optimizer.kind if self.optimizer else None
         is_sgd = kind is not None and issubclass(kind.torch_class, torch.optim.SGD)
         situation = Situation(
@@ -308,7 +350,7 @@ class JobPlan(FindingHolder):
         request = replace(self.auto_scale, earlier=earlier)
         scale = request.choose(situation)
         algorithm = request.build(scale) if scale else self.algorithm
-        return replace(self.method, auto_scale=request, scale=scale, algorithm=algorithm)
+        return self.add(auto_scale=request, scale=scale, algorithm=algorithm)
 
     @property
     def metric_names(self) -> tuple[str, ...]:
@@ -415,9 +457,7 @@ class JobPlan(FindingHolder):
 
     def find_inspected(self, reader: Data) -> dict[str, FileSummary]:
         """What `reader` has found ahead of the set-up. A reader that has replaced it may find something else."""
-        return {
-            file: summary for data, found in self.files.inspected if data is reader for file, summary in found.items()
-        }
+        return {file: summary for data, found in self.inspected if data is reader for file, summary in found.items()}
 
     @property
     def stores_provenance(self) -> bool:
@@ -429,18 +469,18 @@ class JobPlan(FindingHolder):
         """Whether the contents of the training files are noted for later trainings, or compared with earlier ones."""
         return bool(self.stores_provenance or self.config.is_trial or self.earlier_split)
 
-    def find_length(self, samples: int) -> tuple[JobLength, Method]:
-        """Return the length in epochs of `samples` samples, and the method with a warm-up that fits into the run."""
+    def with_length(self, samples: int) -> JobPlan:
+        """Return the plan with its length in epochs of `samples` samples, and a warm-up that fits into the run."""
         if self.rounds is None:
             if self.config.schedule.is_user_code and samples and not self.data.is_full_batch:
                 self.config.schedule.checked(self.epochs, self.step_batches * self.data.batch_size / samples)
-            return JobLength(self.epochs), self.method
+            return self
         span = self.rounds * self.round_batches * self.data.batch_size / samples
         span = self.rounds if self.data.is_full_batch else span
         epochs = math.ceil(span)
         self.algorithm.check(self.topology.workers, epochs)
         self.config.schedule.checked(span, span / self.rounds)
-        return JobLength(epochs, span), replace(self.method, scale=self.scale and self.scale.within(span))
+        return self.add(epochs=epochs, rounds_in_epochs=span, scale=self.scale and self.scale.within(span))
 
     @property
     def counts_batches(self) -> bool:

@@ -107,8 +107,7 @@ def test_the_rest_of_the_run_has_a_say() -> None:
     assert chosen(8, algo, schedule=Schedule.of(warmup=2)) == Scale(8, 8, 0.0)
     assert chosen(8, algo, scheduler=partial(torch.optim.lr_scheduler.StepLR, step_size=1)) is None
     job = JobPlan.of(manager_of(8, algo, rounds=1).job)
-    _, method = job.add(model_scale=job.choose_scale(None)).find_length(200)
-    assert method.scale == Scale(8, 8, 0.4)
+    assert job.choose_scale(None).with_length(200).scale == Scale(8, 8, 0.4)
 
 
 @pytest.mark.parametrize(

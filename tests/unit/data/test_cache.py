@@ -18,7 +18,6 @@ from nnlo.data import cache
 from nnlo.data.cache import LOCK, PREFIX, CacheSettings, CopyCommand, RunFolder
 from nnlo.errors import DataError, OptionsError
 from nnlo.manager.data_cache import CachedFiles
-from nnlo.training.plan.findings import Files
 from nnlo.training.plan.job_plan import JobPlan
 from tests.support.jobs import Built
 
@@ -270,7 +269,7 @@ def test_hosts_with_disks_of_their_own_copy_each(copies, monkeypatch):
 def four_ranks(data, copies):
     """How many copies four ranks make, all of which see them."""
     manager = MPIManager(None, data, Algo("sgd"), Built(nn.Identity), 1, FILES, None, output=None)
-    job = JobPlan.of(manager.job).add(files=Files(FILES))
+    job = JobPlan.of(manager.job).add(train_files=FILES, val_files=[])
     manager.close()
 
     async def main(transport):

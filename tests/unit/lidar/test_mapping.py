@@ -17,7 +17,6 @@ from nnlo.errors import OptionsError
 from nnlo.experiments.runner import train_run
 from nnlo.lidar import Drive
 from nnlo.manager.data_setup import plan_training_data
-from nnlo.training.plan.findings import Files
 from nnlo.training.plan.job_plan import JobPlan
 from tests.support.experiments import drive
 from tests.support.lidar import SMALL, planner_of
@@ -33,7 +32,7 @@ def test_a_robot_learns_window_by_window_and_stands_at_its_end(tmp_path: Path) -
     async def plan(transport: Any, job: Any) -> None:
         plans[transport.rank] = await plan_training_data(transport, job)
 
-    job = JobPlan.of(manager.job).add(files=Files())
+    job = JobPlan.of(manager.job).add(train_files=[], val_files=[])
     VirtualWorld(4).run(partial(plan, job=job))
     for robot, scans in enumerate(survey.robots):
         loader = plans[robot + 1].make_loader(torch.float32)

@@ -57,9 +57,9 @@ class _LateTrial:
         self._buffers = list_changing(context.layout)
         self._facts = facts
         self._worker = context.train_data.locator.worker
-        self.signatures = set(job.batch_division.signatures)
+        self.signatures = set(job.loss_signatures)
         self._variables = StepVariables(lambda: list_reachable(job, context.module))
-        self._variables.follow(job.batch_division.variables)
+        self._variables.follow(job.step_variables)
         self.collates_parts = self._make_samples(None, 0).collates_parts
 
     def _make_samples(self, part: Batch | None, epoch: int) -> TrialSamples:
@@ -72,8 +72,7 @@ class _LateTrial:
     def find_fault(self, part: Batch, epoch: int, form: FormKeys | None) -> str:
         job = self._job
         if form and form.is_hidden:  # the trial runs compiled code eagerly, and must not count on its divisors
-            job = job.trying(job.objective.with_step(reads_divisor=False))
-            job = job.trying(replace(job.batch_division, loss_rule=replace(job.loss_rule, may_weigh_terms=False)))
+            job = job.with_step(reads_divisor=False).add(loss_rule=replace(job.loss_rule, may_weigh_terms=False))
         with RNG_LOCK, SavedState(self._module) as state:  # the lock keeps a stream's thread out of the user's code
             verdict = run_trial(job, state, self._make_samples(part, epoch), self._facts, self._buffers)
         self._variables.follow(verdict.variables)
