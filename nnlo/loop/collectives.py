@@ -103,17 +103,14 @@ class Collectives:
     def join(self, call: str, value: Tree) -> list[Answer]:
         """All-gather `value` like `exchange`, and record that the script has combined its per-worker results."""
         answers = self.exchange(call, value)
-        joined = self.fetcher.find_reading() or self.state.iterators.unjoined
+        reading = self.fetcher.find_reading()
+        joined = reading or self.state.iterators.unjoined
         if joined and not joined.source.trains and joined.shard.worker.world_size > self.driver.worker.world_size:
             self.progress.warnings.warn(f"an evaluation in step {self.state.step} lacks samples that a lost worker had")
-        self.note_join()
-        return answers
-
-    def note_join(self) -> None:
-        """Record that the workers have combined the results of their current or last pass, so no warning is due."""
         self.state.iterators.unjoined = None
-        if iterator := self.fetcher.find_reading():
-            iterator.note_join()
+        if reading:
+            reading.note_join()
+        return answers
 
     def tell_servers(self, call: str, value: Tree = None) -> Tree:
         """Forward a call and its value from the first worker to the parameter servers, and return the value.

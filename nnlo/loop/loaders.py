@@ -206,10 +206,7 @@ class Fetcher:
         return [answer.value for answer in self._rendezvous.exchange(call, own)]
 
     def count_batches(self, source: LoaderSource) -> int:
-        batches = source.count_batches(self._driver.worker, len(source.all_batches))
-        if source.sharding.first_batches and not source.passes:
-            self._warnings.measured.add(source.key)
-        return batches
+        return source.count_batches(self._driver.worker, len(source.all_batches))
 
     # The current batch.
 
@@ -339,7 +336,6 @@ class Fetcher:
         number = max(source.passes, iterator.epoch or 0) + partners
         iterator.seeds = source.seed_pass(iterator, progress.seeding.seeds.training, number, evaluates, gather)
         iterator.sampler_epoch = source.read_epoch()
-        self._warnings.check_new_pass(iterator)
         self._open_shard(iterator)
 
     def _open_shard(self, iterator: LoaderIterator) -> None:
@@ -369,8 +365,6 @@ class Fetcher:
         saved = states[partners]
         if saved["spans_epochs"] or (self._state.is_within_epoch and iterator.earlier_reads >= saved["earlier_reads"]):
             return saved
-        if saved["spans_epochs"] is None and not self._state.is_within_epoch:
-            self._warnings.warn("restore: a pass over a loader was left open at the end of an epoch, and begins anew")
         return None
 
     def _resume(self, iterator: LoaderIterator, saved: Tree) -> None:
@@ -444,8 +438,6 @@ class Fetcher:
             self._iterators.advance(iterator)
             if taken is not None:
                 batch, metadata = taken
-                if self.splitter and iterator.shard.is_split:
-                    self._warnings.check_part(metadata.share, self.splitter.schedule.current)
                 if iterator.shard.cuts_rows:
                     self._time_axis.watch(batch, metadata.samples)
                 batch = self._upload(batch, iterator)
@@ -614,7 +606,6 @@ class Fetcher:
             self._warnings.warn("restore: the checkpoint is from within another loader, so this loader starts over")
         if self._rendezvous.is_lockstep:
             iterator.pad_every_step()
-        self._warnings.check_training(iterator)
         if shard.worker.world_size == 1 or iterator is not iterators.lead:
             return
         if roles.follower:

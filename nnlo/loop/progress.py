@@ -448,7 +448,7 @@ class Progress:
             return
         state.objects.distributed.reshard()
         state.iterators.follow_draws(answers[0].value["draws"])
-        self.warnings.check_joined()
+        state.iterators.unjoined = None
         calls = [answer.call for answer in answers]
         are_alike = calls.count(call) == len(calls)
         if FINISH in calls and call != FINISH:

@@ -249,9 +249,6 @@ class Run:
         OPEN_LOOPS.append(self._fetcher.status)
         driver.at_close.callback(OPEN_LOOPS.remove, self._fetcher.status)
         self._left_loops: WeakSet[Generator[int, None, None]] = WeakSet()
-        if self._world.outlives_errors:  # the function of a trial may join its results by trial.comm
-            comm.call.on_join.append(self._collectives.note_join)
-            driver.at_close.callback(comm.call.on_join.remove, self._collectives.note_join)
         self._exit_timeout = timeout / 2  # before the watchdogs of the others end the job with another code
         self.device = driver.device
         _open_runs.append(self)
@@ -686,7 +683,6 @@ class Run:
             _open_runs.remove(self)
         if self._driver.is_open:
             self._progress.rendezvous.meet(EXIT)
-            self._progress.warnings.check_joined()
             with RngState():  # the world would go back to the state of `init`
                 self._driver.resume()
 

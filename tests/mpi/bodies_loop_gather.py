@@ -279,15 +279,3 @@ def body_no_statistics_of_a_layer_are_gathered(comm):
                     loops.take_step(run, model, optimizer, batch)
                     sizes += [len(call.args[1]) for call in all_gather.call_args_list]
     assert 0 < max(sizes) < 512 * 8
-
-
-@pytest.mark.sampled(2)
-@pytest.mark.parametrize(
-    ("samples", "options", "warns"),
-    [(18, {}, False), (20, {}, True), (18, {"batch_shares": [3, 2, 4]}, True), (20, {"process_group": False}, False)],
-    ids=["equal", "short batch", "shares", "no group"],
-)
-def body_unequal_parts_warn_a_script_with_a_process_group(comm, samples, options, warns):
-    with loops.warnings_of_nnlo() as texts, sharded.running(comm, split_batches=True, **options) as run:
-        loops.train(run, network(), batches(9, samples))
-    assert comm.allreduce(sum("assume equal parts" in text for text in texts)) == warns

@@ -182,7 +182,7 @@ def body_a_validation_on_whole_batches_is_not_joined(comm, way):
 
 
 @pytest.mark.parametrize("function", ["run.gather", "nnlo.gather"])
-def body_joined_copies_are_warned_of_once(comm, function):
+def body_equal_tensors_are_joined_like_any_others(comm, function):
     with loops.warnings_of_nnlo() as texts, running(comm, split_batches=True) as run:
         gather = run.gather if function == "run.gather" else nnlo.gather
 
@@ -191,7 +191,7 @@ def body_joined_copies_are_warned_of_once(comm, function):
                 assert len(gather((torch.arange(4), torch.arange(4)))[0]) == 12
 
         loops.train(run, network(), batches(16), each_step=validate)
-    assert [f"{function}() has joined tensors that are the same" in text for text in texts] == [True] * (not comm.rank)
+    assert texts == []
 
 
 # Scalars.

@@ -248,17 +248,6 @@ def body_a_server_gets_what_is_broadcast_before_prepare(comm):
     assert value == {"rank": 1}
 
 
-def read_a_share(run, model, optimizer, loader):
-    for batch in loader:
-        take_step(run, model, optimizer, batch)
-    list(run.prepare(batches(4)))
-
-
-def keep_the_batches(run, model, optimizer, loader):
-    for batch in itertools.islice(itertools.cycle(loader), 8):
-        take_step(run, model, optimizer, batch)
-
-
 def take_the_same_batches(run, model, optimizer, loader):
     for batch in batches(4):
         take_step(run, model, optimizer, batch)
@@ -275,8 +264,6 @@ def cycle_rightly(run, model, optimizer, loader):
 
 
 WARNINGS = {
-    "has not combined": read_a_share,
-    "batches that it has kept": keep_the_batches,
     "the same losses": take_the_same_batches,
     "other samples": prepare_own_data,
     "": cycle_rightly,
@@ -347,16 +334,6 @@ def body_a_shuffle_that_differs_between_workers_is_named(comm, is_seeded):
                 take_step(run, model, optimizer, batch)
             (random.Random(epoch) if is_seeded else random).shuffle(data.rows)
     assert ["dataset.rows differs" in text for text in texts] == [True] * (run.is_main and not is_seeded)
-
-
-@pytest.mark.parametrize("mode", ["allreduce", "local"])
-def body_attached_tensors_that_differ_are_named(comm, mode):
-    with warnings_of_nnlo() as texts, running(comm, mode=mode) as run:
-        model, optimizer = prepare(run)
-        for _ in run.steps(2):
-            take_step(run, model, optimizer, draw_batch())
-            model[0].weight.last = model[0].weight.grad.clone()
-    assert any("'0.weight.last' differs" in text for text in texts) == (run.is_main and mode == "local")
 
 
 class StopSoon(Callback):

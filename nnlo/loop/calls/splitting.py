@@ -73,17 +73,15 @@ class DrawnBatches:
         """The local batch and its rows. It waits in the queue for its loss."""
         worker = self._driver.worker
         iterators = self._state.iterators
-        warnings = self._progress.warnings
         samples = count_rows(batch, layout)
         full = splitter.choose_full_size(samples, iterators.drawn_size, worker.world_size)
         if samples > iterators.drawn_size:
             splitter.warn_of_uneven_parts(splitter.ready_size or samples, worker)
         metadata = splitter.describe_part(samples, full, worker)
         assert metadata.rows is not None
-        warnings.check_part(metadata.share, splitter.schedule.current)
         part = layout.take(batch, metadata.rows, samples)
         iterators.append_drawn(part, metadata, samples)
-        warnings.check_drawn_size()
+        self._progress.warnings.check_drawn_size()
         return part, metadata.rows
 
     def _take_for_evaluation(self, splitter: Splitter, layout: BatchLayout, batch: Any) -> tuple[Any, slice]:

@@ -232,6 +232,7 @@ class Iterators:
         latest: The iterator that has yielded the last batch, or has just ended.
         draining: The exhausted iterator whose batch a prefetcher has given the script, until the next fetch.
         unjoined: The last iterator that was read to its end without training, until the workers combine its results.
+            Its samples weight a `val_` metric that is logged meanwhile.
         of_last_loss: The iterators of the last backward pass.
         drawn: The queue of the batch slices that `Run.split` has returned for training.
         drawn_size: The size of the largest global batch that `Run.split` has got for training.

@@ -50,12 +50,6 @@ def join_shards(source: LoaderSource, dtype: torch.dtype, predicts: bool, allows
     if is_stream and sharding.kind is Sharding.BY_DATASET and source.options.worker.world_size > 1:
         stream.on_unasked = partial(_report_own_shard, allows_shard)
         return batches
-    is_undecided = sharding.kind is Sharding.UNKNOWN and sharding.first_batches and not sharding.must_repeat
-    if is_undecided and not source.options.worker.rank:
-        warn_once(
-            "one rank reads the stream of this prepared loader, and misses samples if it shards itself by "
-            "torch.distributed: give a loader of all samples, or else set shards_itself = False in its dataset"
-        )
     loader = make_copy(dtype=None)
     if has_own_iterator(loader) or (predicts and find_rows(loader) is None):
         return batches

@@ -91,7 +91,6 @@ class BatchQueue:
         fetched: The number of batches that were fetched, also before a resume.
         samples: The samples that this process has fetched.
         largest: The samples of the largest batch.
-        shares: The different values of `FetchedBatch.share`.
         is_advanced: Whether the next backward pass takes a new batch.
     """
 
@@ -101,7 +100,6 @@ class BatchQueue:
         self.fetched = 0
         self.samples = 0
         self.largest = 0
-        self.shares: set[float] = set()
         self.is_advanced = True
         self._holding: deque[FetchedBatch] = deque(maxlen=ANY_DEPTH)  # used only by the thread that fetches
 
@@ -115,7 +113,6 @@ class BatchQueue:
         self.fetched += 1
         self.samples += samples
         self.largest = max(self.largest, samples)
-        self.shares.add(round(share, 3))
         return entry
 
     def find_current(self, depth: int) -> FetchedBatch:

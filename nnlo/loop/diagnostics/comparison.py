@@ -8,7 +8,7 @@ from nnlo.errors import TrainingError
 from nnlo.loop.data.contents import find_differences
 from nnlo.loop.data.iterators import LoaderIterator
 from nnlo.loop.diagnostics.batches import BatchWarnings
-from nnlo.loop.objects import LoopObjects, sum_tensors
+from nnlo.loop.objects import LoopObjects
 from nnlo.storage.serialize import Tree
 from nnlo.tensors.flat import is_all_finite
 from nnlo.tensors.sharded import local_part
@@ -42,15 +42,10 @@ class Comparison:
             f"{iterator.source.key}: {iterator.seeds.number}": {"the order": order} | iterator.list_steady_contents()
             for iterator, order in self._orders.items()
         }
-        attached = self._objects.list_attached()
-        return {
-            "passes": passes,
-            "weights": self._objects.sum_weights() if with_weights else [],
-            "attached": dict(zip(attached, sum_tensors(attached.values()), strict=True)),
-        }
+        return {"passes": passes, "weights": self._objects.sum_weights() if with_weights else []}
 
     def end_epoch(self, descriptions: Sequence[Tree]) -> None:
-        """Warn if the workers' `describe` results differ in their data, or in tensors attached to parameters."""
+        """Warn if the workers' `describe` results differ in their data."""
         self._orders = {}
         first = descriptions[0]
         for other in descriptions[1:]:
@@ -62,12 +57,6 @@ class Comparison:
                         f"unseeded generator; {OWN_SHUFFLE}; if each worker has data of its own, do not prepare the "
                         "loader"
                     )
-            for name in find_differences(first["attached"], other["attached"])[:1]:
-                self._warnings.warn(
-                    f"'{name}' differs between the workers, since tensors that are attached to parameters are not "
-                    "exchanged: if training depends on it, register it as a buffer, or change it alike on all workers "
-                    "in mode='allreduce'"
-                )
 
     def are_weights_sound(self, descriptions: Sequence[Tree]) -> bool:
         """Return whether the workers' weights are equal, and this worker's are finite. A buffer may hold inf."""

@@ -52,12 +52,6 @@ class Exchanged(NamedTuple):
     joining: Joining
     peers: Sequence[int] = ()
 
-    @property
-    def are_copies(self) -> bool:
-        """Whether all workers have given the same tensors, and these are not all empty or padding."""
-        has_rows = any(all(part.lengths) for part in self.parts)
-        return has_rows and all(part.are_equal for part in self.parts)
-
 
 class BatchGatherer:
     """All-gathers the tensors in any nested structure, differentiably, with as few collectives as for one tensor."""
@@ -90,15 +84,8 @@ class BatchGatherer:
         exchanged = self.exchange(part, held.is_padding(part.tensors, after_step=True))
         joining = exchanged.joining
         joining.check(part)
-        warn = self._collectives.progress.warnings.warn
         for text in list_warnings(joining, exchanged.parts, min({samples, *sizes})):
-            warn(text)
-        is_certain = held.evaluation or (held.has_training_batch and held.is_trained_on)
-        if not is_certain and exchanged.are_copies:
-            warn(
-                "nnlo.gather() has joined tensors that are the same on all workers, so each row counts several times: "
-                "to evaluate on whole batches during the training, call model.eval() and use torch.no_grad()"
-            )
+            self._collectives.progress.warnings.warn(text)
         order = []
         if joining.joins_items and self._is_interleaved:
             places = torch.arange(sum(exchanged.samples), device="cpu")
@@ -263,12 +250,6 @@ class AllGather:
         own = [leaf if leaf.dim() else leaf[None] for leaf in _list_tensors(value)]
         is_padding = self._held.is_padding(own)
         exchanged = self._gatherer.exchange(Part([Piece(tuple(own), [], ListMemory())]), is_padding)
-        is_in_batch = self._held.evaluation or (torch.is_grad_enabled() and self._held.has_training_batch)
-        if not is_in_batch and exchanged.are_copies:
-            self._collectives.progress.warnings.warn(
-                "run.gather() has joined tensors that are the same on all workers, so each row counts several times: "
-                "write nnlo.gather(), which leaves whole batches as they are"
-            )
         joined = iter(self._gatherer.join(exchanged, self._keeps_padding(own) and is_padding))
         return map_leaves(value, _is_leaf, lambda _: next(joined))
 

@@ -170,7 +170,7 @@ class Stepping(ABC):
             return
         has_weight = samples is not None or batch is not None or batches.is_summed
         self._progress.warnings.check_loss(batches, has_weight)
-        self._progress.warnings.check_joined()
+        self.state.iterators.unjoined = None
         self._has_foreign_gradients = False
         is_first = micro_step.loss is None
         if is_first:

@@ -35,12 +35,6 @@ class TensorParts:
         self.lengths = [part.shape[0] * is_counted for part, is_counted in zip(rows, counts, strict=True)]
         self.row_shapes = list(dict.fromkeys([part.shape[1:] for part in compress(rows, self.lengths)]))
 
-    @property
-    def are_equal(self) -> bool:
-        """Whether all workers have sent the same tensor."""
-        first = self.rows[0]
-        return all(other.device == first.device and torch.equal(other, first) for other in self.rows[1:])
-
     def select(self, own: Tensor) -> Tensor:
         """Return the rows of this worker's tensor that count.
 

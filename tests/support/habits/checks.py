@@ -20,7 +20,7 @@ from tests.support.rank_files import shared_folder
 LEARNED = 0.9
 """A loop has learned if its error has fallen below this part of the first."""
 STOP_WARNINGS = ("goes on from there",)
-RESUME_WARNINGS = ("restore: the epoch goes on with batch", "nothing is trained")
+RESUME_WARNINGS = ("nothing is trained",)
 """Parts of the warnings that any loop may get when it is stopped or resumed. Others are listed by their habits."""
 
 

@@ -60,7 +60,6 @@ class RangeOfSteps(Steps):
 class Cycle(Steps):
     replaces = ("epochs", "loop", "size", "fetching")
     needs = ("loader", "known order")
-    warnings = ("as itertools.cycle() and list() do",)
     can_resume = False
 
     def count_samples(self):

@@ -1,6 +1,5 @@
 """What a script keeps beside its prepared objects survives a resume, or is named."""
 
-import itertools
 import random
 import signal
 
@@ -65,6 +64,13 @@ def test_the_first_lines_of_an_epoch_have_the_same_effect_after_a_resume(begin_e
     assert_same(train(tmp_path / "stopped", begin_epoch), train(tmp_path / "whole", begin_epoch))
 
 
+def test_a_resume_within_an_epoch_gives_no_warning(tmp_path):
+    train(tmp_path, draw_factor, stop=5)
+    with warnings_of_nnlo() as texts:
+        train(tmp_path, draw_factor)
+    assert texts == []
+
+
 @pytest.mark.parametrize(("stop", "warns"), [(0, False), (5, True)])
 def test_a_resume_names_the_shuffles_of_earlier_epochs(stop, warns, tmp_path):
     train(tmp_path, lambda model, data: random.shuffle(data), stop)
@@ -82,25 +88,6 @@ def test_another_order_shows_in_the_contents(kind):
 
     assert find_differences(describe([1, 2, 3]), describe([1, 2, 3])) == []
     assert find_differences(describe([1, 2, 3]), describe([2, 1, 3])) == ["dataset.0.dataset.table"]
-
-
-@pytest.mark.parametrize("counts_passes", [True, False])
-def test_an_own_counter_of_passes_that_starts_over_is_named(counts_passes, tmp_path):
-    def cycle(loader):
-        for number in itertools.count():
-            if counts_passes:
-                loader.sampler.set_epoch(number)
-            yield from loader
-
-    for steps in (4, 10):
-        model = network()
-        loader = loops.batches(15, sampler=torch.utils.data.DistributedSampler(range(45), 1, 0))
-        with warnings_of_nnlo() as texts, running(checkpoint=tmp_path, restore="auto") as run:
-            model, optimizer, loader = run.prepare(model, loops.momentum_sgd(model), loader)
-            batches = cycle(loader)
-            for _ in run.steps(steps):
-                take_step(run, model, optimizer, next(batches))
-    assert sum("leave set_epoch to nnlo" in text for text in texts) == counts_passes
 
 
 @pytest.mark.parametrize(

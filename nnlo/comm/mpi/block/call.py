@@ -54,7 +54,6 @@ class BlockCall:
         error: The first exception with which this rank has left a training or the function.
         notes: By subject, the largest number that other ranks have posted.
         on_wait: Called whenever this rank looks for alarms; they may raise.
-        on_join: Called when the function reduces or gathers values by a communicator.
         gates: The gates that are open.
         transports: The transports of the trainings that are open, each with its gate.
         user_comms: The communicators that the function has.
@@ -70,7 +69,6 @@ class BlockCall:
         self.error: BaseException | None = None
         self.notes: dict[str, float] = {}
         self.on_wait: list[Callable[[], None]] = []
-        self.on_join: list[Callable[[], None]] = []
         self.gates: list[Gate] = []
         self.transports: dict[MpiTransport, Gate] = {}
         self.user_comms: list[MPI.Intracomm] = []
@@ -286,13 +284,10 @@ class BlockComm(MPI.Intracomm):
 
 
 def _put_behind_gate(collective: Callable[..., Any]) -> Callable[..., Any]:
-    joins = any(word in collective.__name__.lower() for word in ("reduce", "gather"))
 
     @wraps(collective)
     def call(comm: BlockComm, *arguments: Any, **keywords: Any) -> Any:
         comm.call.pass_gate(comm.gate)
-        for on_join in comm.call.on_join if joins else ():
-            on_join()
         result = collective(MPI.Intracomm(comm), *arguments, **keywords)
         return BlockComm.adopt(result, comm.call) if isinstance(result, MPI.Intracomm) and result else result
 
