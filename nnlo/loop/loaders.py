@@ -23,7 +23,6 @@ from nnlo.data.cut import SampleSizes
 from nnlo.data.datasets.micro_batches import CollatedMicroBatches
 from nnlo.data.datasets.sharded import ShardedLoader
 from nnlo.errors import OptionsError
-from nnlo.logs import warn_once
 from nnlo.loop.calls.status import LoopStatus
 from nnlo.loop.data.contents import mark_batch
 from nnlo.loop.data.iterators import IteratorState, LoaderIterator, LossBatches, Padding, Use
@@ -67,10 +66,11 @@ class PreparedLoader(ShardedLoader):
         return getattr(self.loader, name)
 
     def _read_state(self) -> Any:
-        warn_once(
-            "state_dict() of a prepared loader does not have its position, since nnlo shards the batches: to "
-            "resume, give nnlo.init() checkpoint= and restore="
-        )
+        if self._fetcher.is_within_pass(self._source):
+            raise OptionsError(
+                "state_dict() of a prepared loader lacks its position within a pass, since nnlo shards the batches: "
+                "call it between passes, or give nnlo.init() checkpoint= and restore="
+            )
         return copy.copy(self.loader).state_dict()  # which may begin a pass of its own
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -207,6 +207,11 @@ class Fetcher:
 
     def count_batches(self, source: LoaderSource) -> int:
         return source.count_batches(self._driver.worker, len(source.all_batches))
+
+    def is_within_pass(self, source: LoaderSource) -> bool:
+        """Return whether a pass over `source` is unfinished; False while nnlo saves, since it keeps the position."""
+        shards = [iterator.shard for iterator in self._open if iterator.source is source]
+        return any(shard.position != shard.steps for shard in shards) and not self._state.objects.is_internal
 
     # The current batch.
 

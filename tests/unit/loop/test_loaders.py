@@ -96,6 +96,22 @@ def test_only_what_the_script_fetches_is_read(tmp_path):
     assert data.reads == 90
 
 
+class StatefulLoader(DataLoader):
+    def state_dict(self):
+        return {"position": 0}
+
+
+def test_a_state_without_the_position_in_a_pass_is_refused():
+    with running() as run:
+        model, optimizer, loader = prepare(run, StatefulLoader(loops.dataset(), 9))
+        for _ in run.epochs(1):
+            for batch in loader:
+                take_step(run, model, optimizer, batch)
+                with pytest.raises(OptionsError, match="lacks its position") if run.batch_index < 4 else nullcontext():
+                    loader.state_dict()
+            assert loader.state_dict() == {"position": 0}
+
+
 def test_a_resume_names_other_data_without_reading_them(tmp_path):
     x, *rest = loops.dataset().tensors
     for epochs, sign in enumerate([1, 1, -1], 1):
