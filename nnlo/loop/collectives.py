@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -40,6 +39,7 @@ class Collectives:
         self.options = options
         self.warnings = StepWarnings(progress, options, verbose)
         self._handover = self.driver.handover
+        #: While the function of `Run.accumulate` runs on a micro-batch, the values that it logs.
         self.micro_batch_logs: dict[str, Any] | None = None
         #: Whether `Run.accumulate` is running with micro-batches; unlike `is_accumulating`, also in backward passes.
         self.is_in_accumulation = False
@@ -68,18 +68,6 @@ class Collectives:
         if iterator is not None and not iterator.is_trained:
             iterator.pad_every_step()
         return iterator
-
-    @contextmanager
-    def within_accumulation(self) -> Iterator[dict[str, Any]]:
-        """Run the function of `Run.accumulate` in this context: it yields a dict that collects `Run.log` values.
-
-        Within it, collective calls other than gathers and distributed forward passes raise OptionsError.
-        """
-        self.micro_batch_logs = {}
-        try:
-            yield self.micro_batch_logs
-        finally:
-            self.micro_batch_logs = None
 
     def check_call(self, call: str) -> None:
         """Raise OptionsError if a collective call cannot work here in a mode other than `allreduce`.

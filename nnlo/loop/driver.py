@@ -6,7 +6,6 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import astuple
-from enum import Enum, auto
 from functools import partial
 from typing import Any, NoReturn
 
@@ -49,12 +48,6 @@ from nnlo.training.history import History
 from nnlo.training.seeds import JobSeeds
 
 
-class RoleState(Enum):
-    PAUSED = auto()  # the script runs
-    RUNNING = auto()
-    CLOSED = auto()
-
-
 class RoleDriver:
     """Owns this process's role coroutines, which are paused while the script runs, and resumes them on demand.
 
@@ -74,6 +67,8 @@ class RoleDriver:
         group: The communicator of all workers; None on a parameter server.
         servers: The link between the first worker's script and those of the servers.
         stream: The number of this worker's random stream.
+        is_open: Whether the worker and coordinator coroutines are still alive, so that they can be resumed.
+        is_running: Whether a role's coroutine is executing, so that the caller is nnlo or a callback, not the script.
         resumes: The number of calls of `resume` so far.
         roles: The custom loop's replacements for parts of the roles; set when training starts.
         history: The history, once training is done.
@@ -97,6 +92,7 @@ class RoleDriver:
         process_group: GroupOptions | None,
     ) -> None:
         self._process_group = process_group
+        self.has_asked_for_group = process_group is not None
         self._had_group = False  # when the training began
         self._world = world
         self._topology = topology
@@ -119,7 +115,8 @@ class RoleDriver:
         self.has_remote_server = not world.hosts_coordinator
         self.history: History | None = None
         self.files: OutputFiles | None = None
-        self._state = RoleState.PAUSED
+        self.is_open = True
+        self.is_running = False
         self._running_since = 0.0
         self._parent_only = ParentOnly(self._detach)
         self._coroutines = world.start(self._run_rank)
@@ -133,16 +130,6 @@ class RoleDriver:
     # The script's side.
 
     @property
-    def is_open(self) -> bool:
-        """Whether the worker and coordinator coroutines are still alive, so that they can be resumed."""
-        return self._state is not RoleState.CLOSED
-
-    @property
-    def is_running(self) -> bool:
-        """Whether a role's coroutine is executing, so that the caller is nnlo or a callback and not the script."""
-        return self._state is RoleState.RUNNING
-
-    @property
     def worker(self) -> WorkerRank:
         """This worker's rank and world size among the surviving workers; a parameter server gets rank 0."""
         if self.group is None:
@@ -150,7 +137,7 @@ class RoleDriver:
         worker = self.allreduce
         if worker and worker.rendezvous.transport.size != len(self.group.peers):
             self.group.peers = [peer for peer in self.group.peers if peer in worker.rendezvous.transport.peers]
-        return WorkerRank(self.group.index, len(self.group.peers))
+        return WorkerRank(self.group.peers.index(self.group.transport.id), len(self.group.peers))
 
     @property
     def server_ranks(self) -> list[int]:
@@ -158,11 +145,6 @@ class RoleDriver:
         if not self.has_remote_server:
             return []
         return [self._world.rank_in_job(node.rank) for node in self._topology.nodes if not node.worker]
-
-    @property
-    def has_asked_for_group(self) -> bool:
-        """Whether the script has passed `process_group` to `nnlo.init`."""
-        return self._process_group is not None
 
     @property
     def device_group(self) -> TorchGroup | None:
@@ -200,6 +182,12 @@ class RoleDriver:
     def allreduce(self) -> AllreduceWorker | None:
         """The worker role while it trains in mode `allreduce`; None in other modes and outside the stage TRAINING."""
         return self.roles.allreduce if self.handover.stage is Stage.TRAINING else None
+
+    @property
+    def has_lost_worker(self) -> bool:
+        """Whether the loss of a worker has aborted the current micro-step of `allreduce`."""
+        worker = self.allreduce
+        return worker is not None and worker.rendezvous.lost is not None
 
     def ask(self, request: Request) -> Any:
         """Run the coroutine function `request` in the paused worker, and return its result. The worker stays paused."""
@@ -261,10 +249,10 @@ class RoleDriver:
     @outside_compiler
     def _send(self, request: Request | None) -> None:
         self._running_since = running_time()
-        self._state = RoleState.RUNNING
+        self.is_running = True
         try:
             self._coroutines.send(request)
-            self._state = RoleState.PAUSED
+            self.is_running = False
         except StopIteration:
             self._release()
         except BaseException as error:
@@ -290,7 +278,7 @@ class RoleDriver:
 
     def _detach(self) -> None:
         """Mark the driver as closed, so that the script's later calls see a finished training and resume no role."""
-        self._state = RoleState.CLOSED
+        self.is_open = self.is_running = False
         self.handover.stage = Stage.DONE
         self.handover.micro_step = None
 
@@ -326,7 +314,7 @@ class RoleDriver:
             device = self.device if is_worker else torch.device("cpu")
             await start_process_group(transport, is_worker, has_script, device, self._process_group)
         if has_script:
-            self.servers = ScriptRelay(transport, self._list_linked_peers(transport))
+            self.servers = ScriptRelay(transport, topology)
             await self.handover.pause(Stage.SETUP)
         wanted = next(filter(None, await all_gather_object(transport, self._wanted if is_worker else None)), None)
         if wanted:
@@ -335,15 +323,6 @@ class RoleDriver:
             await transport.wait([], transport.clock())
         if has_script:
             await self.handover.pause(Stage.DONE)
-
-    def _list_linked_peers(self, transport: Transport) -> list[int]:
-        first = self._topology.leads[0]
-        servers = [node.rank for node in self._topology.nodes if not node.worker]
-        if transport.rank in servers:
-            return [transport.peers[first]]
-        if transport.rank == first and not transport.shares_process:
-            return [transport.peers[rank] for rank in servers]
-        return []
 
     async def _train(self, transport: Transport, length: Length, seeds: JobSeeds) -> None:
         session = await run_on_all(transport, partial(self._open_session, length, seeds))

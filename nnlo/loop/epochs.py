@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Generator, Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 from weakref import WeakSet
 
@@ -113,9 +114,8 @@ class PlainLoop(EpochPolicy):
             state.logs = later_logs
             state.scores.latest = later_scores
 
-    def end_step(self, has_optimizer: bool) -> None:
-        if has_optimizer:
-            self._progress.pause_if_wanted()
+    def end_step(self) -> None:
+        self._progress.pause_if_wanted()
 
     def end_pass(self, lead: LoaderIterator) -> bool:
         lead.source.set_epoch(lead.source.passes)
@@ -315,11 +315,8 @@ class StepLoop(CountedLoop):
 
     @property
     def is_interrupted(self) -> bool:
-        return is_exit_for_error() or (self._open_step is not None and not self._is_step_done)
-
-    @property
-    def _is_step_done(self) -> bool:
-        return self._progress.micro_steps > self._earlier_micro_steps and not self._state.has_pending_gradients
+        is_step_done = self._progress.micro_steps > self._earlier_micro_steps and not self._state.has_pending_gradients
+        return is_exit_for_error() or (self._open_step is not None and not is_step_done)
 
     def find_exit_place(self) -> ExitPlace:
         state = self._state
@@ -395,21 +392,13 @@ class StepLoop(CountedLoop):
         return True
 
 
+@dataclass(eq=False, repr=False)
 class LoopNumbers:
-    """The iterator that `Run.epochs` and `Run.steps` return. It detects a `break` even if tqdm still holds it.
+    """The iterator that `Run.epochs` and `Run.steps` return. It detects a `break` even if tqdm still holds it."""
 
-    Args:
-        progress: The run's progress.
-        numbers: The result of `CountedLoop.run`.
-        left: The run's generators that the script has left by `break`, and may still continue.
-    """
-
-    def __init__(
-        self, progress: Progress, numbers: Generator[int, None, None], left: WeakSet[Generator[int, None, None]]
-    ) -> None:
-        self._progress = progress
-        self._numbers = numbers
-        self._left = left
+    _progress: Progress
+    _numbers: Generator[int, None, None]  # from `CountedLoop.run`
+    _left: WeakSet[Generator[int, None, None]]  # the generators that the script has left, and may still continue
 
     def __next__(self) -> int:
         self._progress.is_in_loop_body = False

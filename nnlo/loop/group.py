@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from nnlo.comm import tags
-from nnlo.comm.base import CollectiveTransport, Transport, Waitable
+from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.comm.messages import Header, Kind
 from nnlo.errors import PeerLost
 from nnlo.loop.distributed.models import DistributedModels
@@ -18,6 +17,7 @@ from nnlo.loop.logs import Totals
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.serialize import Tree, deserialize, serialize
 from nnlo.tensors.flat import HEADER_BYTES
+from nnlo.topology import Topology
 
 #: The calls that announce a forward pass of a DDP or FSDP model, with and without gradients.
 FORWARD = "runs a model that torch distributes"
@@ -79,11 +79,6 @@ class WorkerGroup:
         self._calls = 0
         self._waiting: Header | None = None  # the last notice; None until this worker listens
 
-    @property
-    def index(self) -> int:
-        """This worker's position in `peers`."""
-        return self.peers.index(self.transport.id)
-
     async def exchange(self, own: Answer) -> list[Answer]:
         """All-gather the workers' answers. Return only `[own]` if all announce the same DDP or FSDP forward pass.
 
@@ -115,10 +110,6 @@ class WorkerGroup:
         except PeerLost:
             return False
         return True
-
-    async def wait(self, source: Waitable) -> None:
-        """Wait for a collective that all workers have started."""
-        await self.transport.wait([source])
 
     async def _gather(self, data: bytes) -> list[bytes]:
         lost: set[int] = set()
@@ -154,15 +145,17 @@ class WorkerGroup:
 
 
 class ScriptRelay:
-    """Relays the first worker's set-up calls to the parameter servers, whose scripts run until they can serve.
+    """Relays the first worker's set-up calls to the parameter servers, whose scripts run until they can serve."""
 
-    Args:
-        transport: The communicator of all ranks.
-        peers: On the first worker, the servers; on a server, the first worker; otherwise empty.
-    """
-
-    def __init__(self, transport: Transport, peers: Sequence[int]) -> None:
-        self._channels = [BlobChannel(transport, peer, tag=tags.SCRIPT_CALLS) for peer in peers]
+    def __init__(self, transport: Transport, topology: Topology) -> None:
+        first = topology.leads[0]
+        servers = [node.rank for node in topology.nodes if not node.worker]
+        linked = []
+        if transport.rank in servers:
+            linked = [first]
+        elif transport.rank == first and not transport.shares_process:
+            linked = servers
+        self._channels = [BlobChannel(transport, transport.peers[rank], tag=tags.SCRIPT_CALLS) for rank in linked]
         self._received: deque[Tree] = deque()
 
     async def tell(self, call: str, value: Tree = None) -> None:

@@ -56,10 +56,6 @@ class MicroStep:
     steps: list[Any] = field(default_factory=list)
     total_weight: float = 0.0
 
-    def scale_summand(self, loss: Any) -> Any:
-        """Return `loss` scaled so that the workers' mean, weighted by `weight`, equals the sum of their losses."""
-        return loss * (self.total_weight / self.weight) if self.weight and self.total_weight else loss
-
 
 @dataclass
 class Report:

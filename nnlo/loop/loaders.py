@@ -8,8 +8,9 @@ import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 from weakref import WeakSet
 
 import numpy as np
@@ -31,7 +32,6 @@ from nnlo.loop.data.orders import find_rows
 from nnlo.loop.data.reading import BatchMetadata, is_plain
 from nnlo.loop.data.shards import RoundRobinShard
 from nnlo.loop.data.source import FIRST, LoaderSource, ShardingOptions
-from nnlo.loop.data.time_axis import TimeAxisCheck
 from nnlo.loop.diagnostics.comparison import OWN_SHUFFLE
 from nnlo.loop.generators import LOOSE_PART
 from nnlo.loop.handover import MicroStep, Stage
@@ -40,6 +40,8 @@ from nnlo.loop.rendezvous import name_loader
 from nnlo.loop.roles.engine import Activity
 from nnlo.manager.setup.batch_cut import with_least_part
 from nnlo.manager.setup.held_generators import save_loop_generators
+from nnlo.model.global_batch.time_axis import watch_time_axis
+from nnlo.observer import Observer
 from nnlo.resolve.keywords import name_keywords_in_errors
 from nnlo.resolve.training import training_options
 from nnlo.runtime.worker_info import WorkerInfo
@@ -103,12 +105,12 @@ class PreparedLoader(ShardedLoader):
         return join_shards(self._source, dtype, predicts, allows_shard)
 
 
+@dataclass(eq=False, repr=False)
 class _SizedIterator:
     """An iterator that supports `len()`, as the iterators of a DataLoader do."""
 
-    def __init__(self, batches: Iterator[Any], loader: PreparedLoader) -> None:
-        self._batches = batches
-        self._loader = loader
+    _batches: Iterator[Any]
+    _loader: PreparedLoader
 
     def __iter__(self) -> Iterator[Any]:
         return self
@@ -127,6 +129,13 @@ def _may_be_awaited(iterator: LoaderIterator) -> bool:
     if has_used_no_batch and shard.steps is not None and not count_group_ranks():
         return shard.position < shard.steps  # the others have to go on to their first call
     return shard.is_short or (iterator.padding is Padding.IF_AWAITED and not shard.has_equal_counts)
+
+
+def _refuse_time_axis(finding: str) -> NoReturn:
+    raise OptionsError(
+        f"split_batches=True: {finding}: put the samples first, and transpose them in the loop; or prepare a "
+        "DataLoader of single samples, without collate_whole"
+    )
 
 
 class Fetcher:
@@ -163,7 +172,8 @@ class Fetcher:
         self._has_trained = False  # since the last fetch
         self.first: LoaderSource | None = None
         self.gathered_lists = ListMemory()
-        self._time_axis = TimeAxisCheck(progress)
+        self._time_axis_watches = self._driver.at_end.enter_context(ExitStack())
+        self._has_stepped = False
         self.has_own_collation = False
         self.on_part: Callable[[ExitStack], None] = lambda until: None
         self._driver.at_close.callback(setattr, self, "on_part", self.on_part)
@@ -220,7 +230,16 @@ class Fetcher:
         batches = self.gathered_lists.batches
         batches.stacks = False
         batches.note(part, samples)
-        self._time_axis.watch(part, samples)
+        self._watch_time_axis(part, samples)
+
+    def _watch_time_axis(self, part: Any, rows: int) -> None:
+        """Until the first step, refuse a slice of a collated batch if the models read its first axis as the time."""
+        self._has_stepped |= self._progress.micro_steps > 0
+        if self._has_stepped:
+            self._time_axis_watches.close()
+        elif self._driver.worker.world_size > 1 and not Observer.current:  # `nnlo check` gives its own answer
+            watch = watch_time_axis(self._state.objects.modules, part, rows, _refuse_time_axis)
+            self._time_axis_watches.enter_context(watch)
 
     def find_reading(self) -> LoaderIterator | None:
         """Return the iterator of the script's latest batch, for training or not; None if the script is done with it."""
@@ -284,7 +303,12 @@ class Fetcher:
             if may_start and self._handover.stage is Stage.SETUP:
                 self._progress.seeding.end_stream()
             if not iterator.is_threaded:
-                self._release_generators(iterator)
+                generators = self._state.generators
+                if iterator.is_active and not iterator.evaluates:  # prefetched batches still need the worker's state
+                    generators.hold(LOOSE_PART)
+                elif iterator.is_trained:
+                    generators.release_others(self._iterators.trained)
+                generators.release(iterator)
                 self._iterators.track_padding()
 
     def _yield_timed(self, iterator: LoaderIterator) -> Iterator[Any]:
@@ -307,15 +331,6 @@ class Fetcher:
             return iterator.shard.take()
         with self._driver.trace.span("batch wait"):
             return iterator.shard.take()
-
-    def _release_generators(self, iterator: LoaderIterator) -> None:
-        """Release an ended iterator's hold on the worker's RNG state, but keep that state for prefetched batches."""
-        generators = self._state.generators
-        if iterator.is_active and not iterator.evaluates:
-            generators.hold(LOOSE_PART)
-        elif iterator.is_trained:
-            generators.release_others(self._iterators.trained)
-        generators.release(iterator)
 
     def _begin(self, iterator: LoaderIterator, partners: int) -> None:
         source = iterator.source
@@ -444,7 +459,7 @@ class Fetcher:
             if taken is not None:
                 batch, metadata = taken
                 if iterator.shard.cuts_rows:
-                    self._time_axis.watch(batch, metadata.samples)
+                    self._watch_time_axis(batch, metadata.samples)
                 batch = self._upload(batch, iterator)
                 entry = iterator.source.last_batch = self._iterators.append(iterator.queue, batch, metadata)
                 entry.yielded = batch if iterator.source.trains is not False and torch.is_grad_enabled() else None

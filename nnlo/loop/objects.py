@@ -395,15 +395,11 @@ class LoopObjects:
             moments = self._match_moments(name)
             for moment, states in saved.items():
                 for item, state in zip(moments.get(moment, ()), states, strict=False):
-                    self._note_late_change(item, state)
+                    if isinstance(item, LRScheduler) and isinstance(state, Mapping):  # its settings are overridden
+                        start = describe_start(item, self._save(item))
+                        if settings := compare_torch_settings(state, item, start):
+                            self._late_changes.append(describe_settings(start["name"], settings))
                     self._load(item, state)
-
-    def _note_late_change(self, item: Any, saved: Tree) -> None:
-        """Keep a warning if `item` is a scheduler whose settings the saved state is about to override."""
-        if isinstance(item, LRScheduler) and isinstance(saved, Mapping):
-            start = describe_start(item, self._save(item))
-            if settings := compare_torch_settings(saved, item, start):
-                self._late_changes.append(describe_settings(start["name"], settings))
 
     def _match_moments(self, name: str) -> dict[str, list[Any]]:
         """Return the objects of class `name` that were prepared during training, keyed as their saved states are.

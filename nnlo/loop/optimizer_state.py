@@ -56,7 +56,9 @@ class OptimizerState:
             return optimizer.state_dict()
         saved = save_optimizer(optimizer, self._list_parameters())
         saved["attributes"] = {
-            path: value for path, value in saved["attributes"].items() if not self._is_as_given(path, value)
+            path: value
+            for path, value in saved["attributes"].items()
+            if not (isinstance(value, int | float) and value == self._given.get(path))
         }
         saved["groups"] = {path: number_parameters(part) for path, part in named_optimizers(optimizer).items() if path}
         if read_state_dict(optimizer) is None and type(optimizer).load_state_dict is not Optimizer.load_state_dict:
@@ -88,9 +90,6 @@ class OptimizerState:
         for path, groups in saved["groups"].items():
             for group, settings in zip(parts[path].param_groups, groups, strict=True):
                 group.update(settings, params=group["params"])
-
-    def _is_as_given(self, path: str, value: Any) -> bool:
-        return isinstance(value, int | float) and value == self._given.get(path)
 
     def _list_parameters(self) -> list[Tensor]:
         groups = (group for part in named_optimizers(self._optimizer).values() for group in part.param_groups)

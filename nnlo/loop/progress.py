@@ -68,7 +68,7 @@ class EpochPolicy(ABC):
         if self._handover.stage is Stage.SYNC_POINT and not self._handover.is_over:
             self._progress.keep_buffers(partial(self._progress.rendezvous.meet, TRAIN, iterator=iterator))
 
-    def end_step(self, has_optimizer: bool) -> None:  # noqa: B027
+    def end_step(self) -> None:  # noqa: B027
         """React to an optimizer step that has completed the work on a batch from no prepared loader."""
 
     def end_pass(self, lead: LoaderIterator) -> bool:
@@ -88,8 +88,9 @@ class EpochPolicy(ABC):
         lead = state.iterators.lead
         if progress.ended_passes and lead is None:  # all workers have ended the latest pass
             return False
-        if self._has_fetched_first_batch:
-            return True
+        latest = state.iterators.latest
+        if latest and latest.queue.waiting and not (latest.is_trained or latest.evaluates or latest.spans_epochs):
+            return True  # the script holds the first batch of a further pass, and has not trained on it
         if not (progress.micro_steps or state.passes.current):  # the script has left its loop between two epochs
             return False
         # A script that leaves after the last step has not ended the pass. Without a loader, any step may be the last.
@@ -100,14 +101,6 @@ class EpochPolicy(ABC):
     def is_complete(self) -> bool | None:
         """Whether the loop has run to its end; None if it has not said where that is."""
         return not self.is_open
-
-    @property
-    def _has_fetched_first_batch(self) -> bool:
-        """Whether the script holds the first batch of a further pass, and has not trained on it."""
-        latest = self._state.iterators.latest
-        if latest is None or latest.is_trained or latest.evaluates or latest.spans_epochs:
-            return False
-        return bool(latest.queue.waiting)
 
     def find_exit_place(self) -> ExitPlace:
         """Return where the next job can go on, if the script exits now."""
@@ -549,17 +542,13 @@ class Progress:
                 self.end_epoch(FINISH)
         self.is_finished = True
         self.at_finish.close()
-        self._release_objects()
-        self.driver.log.close()
-
-    def _release_objects(self) -> None:
-        """Let go of the models and optimizers. The run itself lives on, for `Run.mean` and the prepared loaders."""
+        # Let go of the models and optimizers. The run itself lives on, for `Run.mean` and the prepared loaders.
         self.before_start.clear()
         self.on_start.clear()
-        self.final_buffers = None
-        self.pass_end = None
+        self.final_buffers = self.pass_end = None
         self.watch.release()
-        self.state.objects.release()
+        objects.release()
+        self.driver.log.close()
 
     def _break_cycles(self, first_policy: EpochPolicy) -> None:
         """Let a closed run, with its data and its connections, be freed without a garbage collection."""

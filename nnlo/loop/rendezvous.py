@@ -141,6 +141,7 @@ class Rendezvous:
             if self.exit_code and call in (START, FINISH):
                 self.may_exit_alone = not all(answer.exit_code for answer in answers)
             calls = {answer.call for answer in answers}
+            may_drift = self.step is not None and not self.is_lockstep
             if FOLLOW in calls:
                 first = {FOLLOW}
             elif first := calls & {TRAIN, PAUSE}:
@@ -149,7 +150,8 @@ class Rendezvous:
                 self.leave(Report(all(answer.is_resumable for answer in answers)))
             elif END_PASS in calls:
                 first = {END_PASS}
-            elif self._is_epoch_put_off(answers):
+            elif may_drift and answers[0].call == END_EPOCH and calls - _ENDINGS:
+                # The first worker's end of an epoch must wait, because others are in a later collective.
                 if call == END_EPOCH:
                     return []
                 continue
@@ -162,11 +164,6 @@ class Rendezvous:
                 first = calls
             if call in first:
                 return answers
-
-    def _is_epoch_put_off(self, answers: list[Answer]) -> bool:
-        """Return whether the first worker's end of an epoch must wait, because others are in a later collective."""
-        may_drift = self.step is not None and not self.is_lockstep
-        return may_drift and answers[0].call == END_EPOCH and any(answer.call not in _ENDINGS for answer in answers)
 
     def exchange(self, call: str, value: Tree = None, iterator: LoaderIterator | None = None) -> list[Answer]:
         """All-gather `value` from all workers. Outside `allreduce`, this waits until all have paused their training.
@@ -206,7 +203,7 @@ class Rendezvous:
         if worker := self.driver.allreduce:
             self.driver.ask(partial(worker.rendezvous.wait_on_device, [source]))
         elif group := self.driver.group:
-            self.driver.ask(partial(group.wait, source))
+            self.driver.ask(partial(group.transport.wait, [source]))
 
     def announce_evaluation(self, number: int) -> None:
         """Wait until all workers will run a `no_grad` forward pass of the DDP or FSDP module `number` (from 1).

@@ -32,7 +32,7 @@ from nnlo.loop.distributed.models import unwrap
 from nnlo.loop.distributed.process_group import GroupOptions
 from nnlo.loop.driver import RoleDriver
 from nnlo.loop.epochs import EpochLoop, LoopNumbers, PlainLoop, StepLoop
-from nnlo.loop.gather.whole_batch import AllGather, BatchGatherer
+from nnlo.loop.gather.whole_batch import BatchGatherer
 from nnlo.loop.generators import Generators
 from nnlo.loop.handover import OPEN_END, Stage
 from nnlo.loop.job import build_loop_manager
@@ -242,8 +242,7 @@ class Run:
         self._late_logs = LateLogs(self._progress, bool(options.get("track")))
         self._stepping = stepping(self._collectives)
         self._preparation = Preparation(self._collectives, self._stepping)
-        gatherer = BatchGatherer(self._collectives)
-        self._all_gather = AllGather(self._collectives, gatherer)
+        gatherer = self._gatherer = BatchGatherer(self._collectives)
         LOOP_GATHERS.append(gatherer.gather)
         driver.at_close.callback(LOOP_GATHERS.remove, gatherer.gather)
         OPEN_LOOPS.append(self._fetcher.status)
@@ -576,7 +575,7 @@ class Run:
         Example:
             >>> scores = run.gather(evaluate(model, files[run.worker :: run.num_workers]))
         """
-        gathered: T = self._all_gather(tensor)
+        gathered: T = self._gatherer.gather_any(tensor)
         if Observer.current:
             Observer.current.see_gather(tensor, gathered)
         return gathered

@@ -75,7 +75,8 @@ class ScriptValues:
         def restore(own: Any, saved: Tree, path: KeyPath, in_place: bool) -> Any:
             """Return `saved`, merged into `own` where possible. Containers in a list are rebuilt, as they may move."""
             if isinstance(saved, Tensor):
-                array = saved.numpy().copy() if path in numpy_paths else saved.to(_find_device(own), copy=True)
+                device = own.device if isinstance(own, Tensor) else "cpu"
+                array = saved.numpy().copy() if path in numpy_paths else saved.to(device, copy=True)
                 return array if (path, id(own)) in replaced else _fill(own, array)
             if isinstance(saved, dict):
                 own = own if isinstance(own, dict) else {}
@@ -131,10 +132,6 @@ def _from_numpy(value: Any) -> Any:
     if isinstance(value, np.generic):
         return value.item()
     return torch.from_numpy(value.astype(value.dtype.newbyteorder("="), order="C"))
-
-
-def _find_device(value: Any) -> torch.device:
-    return value.device if isinstance(value, Tensor) else torch.device("cpu")
 
 
 def _fill(own: Any, saved: Any) -> Any:

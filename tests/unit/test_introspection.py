@@ -21,7 +21,7 @@ KNOWN = {
     "comm/shutdown.py": {"_flush_files"},
     "comm/torch_address.py": {"_read_sources"},
     "loop/data/queue.py": {"release_unused"},
-    "loop/diagnostics/steps.py": {"find_plateau_schedulers"},
+    "loop/diagnostics/steps.py": {"_find_plateaus"},
     "loop/distributed/adoption.py": {"check_at_start"},
     "model/inspect/settings.py": {
         "_list_methods",

@@ -16,6 +16,9 @@ from nnlo.loop.generators import LOOSE_PART
 from nnlo.loop.handover import Stage
 from nnlo.tensors.structure import clone_batch, map_tensors
 
+#: A local batch, and its rows in the global batch.
+_Part = tuple[Any, slice]
+
 
 class DrawnBatches:
     """Cuts the batches that come from no prepared loader, and queues the local ones as a loader would."""
@@ -35,7 +38,7 @@ class DrawnBatches:
             batch = self._broadcast_batch(batch)
         layout = self._layouts.setdefault(describe_batch(batch), BatchLayout(warns=not self._driver.worker.rank))
         take = self._take_for_training if torch.is_grad_enabled() else self._take_for_evaluation
-        part, rows = take(splitter, layout, batch)
+        part, rows = take(splitter, layout, batch, count_rows(batch, layout))
         self._fetcher.note_drawn_part(part, rows.stop - rows.start)
 
         state = self._state
@@ -69,26 +72,27 @@ class DrawnBatches:
 
         return map_tensors(first, restore)
 
-    def _take_for_training(self, splitter: Splitter, layout: BatchLayout, batch: Any) -> tuple[Any, slice]:
-        """The local batch and its rows. It waits in the queue for its loss."""
+    def _take_for_training(self, splitter: Splitter, layout: BatchLayout, batch: Any, samples: int) -> _Part:
+        """Return the local batch, which waits in the queue for its loss."""
         worker = self._driver.worker
         iterators = self._state.iterators
-        samples = count_rows(batch, layout)
         full = splitter.choose_full_size(samples, iterators.drawn_size, worker.world_size)
         if samples > iterators.drawn_size:
             splitter.warn_of_uneven_parts(splitter.ready_size or samples, worker)
         metadata = splitter.describe_part(samples, full, worker)
         assert metadata.rows is not None
         part = layout.take(batch, metadata.rows, samples)
-        iterators.append_drawn(part, metadata, samples)
+        iterators.drawn_size = max(iterators.drawn_size, samples)
+        iterators.drawn.is_advanced = True
+        iterators.append(iterators.drawn, part, metadata)
+        iterators.track_padding()
         self._progress.warnings.check_drawn_size()
         return part, metadata.rows
 
-    def _take_for_evaluation(self, splitter: Splitter, layout: BatchLayout, batch: Any) -> tuple[Any, slice]:
-        """The local batch and its rows. No loss is expected for it."""
+    def _take_for_evaluation(self, splitter: Splitter, layout: BatchLayout, batch: Any, samples: int) -> _Part:
+        """Return the local batch, for which no loss is expected."""
         worker = self._driver.worker
         iterators = self._state.iterators
-        samples = count_rows(batch, layout)
         full = max(samples, worker.world_size)
         splitter = splitter.for_evaluation(samples, worker.world_size)
         rows = splitter.cut(samples, full, worker)[worker.rank]

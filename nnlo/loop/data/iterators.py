@@ -299,13 +299,6 @@ class Iterators:
             self._batches[array] = entry
         return entry
 
-    def append_drawn(self, part: Any, metadata: BatchMetadata, samples: int) -> None:
-        """Queue a local batch of `Run.split` for training. Its global batch has `samples` rows."""
-        self.drawn_size = max(self.drawn_size, samples)
-        self.drawn.is_advanced = True
-        self.append(self.drawn, part, metadata)
-        self.track_padding()
-
     @outside_compiler
     def track_padding(self) -> None:
         """Run the `padding_tracker` if the script may hold both a dummy batch and a real batch; otherwise stop it."""
@@ -360,7 +353,12 @@ class Iterators:
 
     def select(self, batch: Any, samples: float | None) -> LossBatches:
         """Return the batches that a backward pass belongs to, given `Run.backward`'s arguments. Call `take` next."""
-        named = None if batch is None else self._identify(batch)
+        named = None if batch is None else self.find_batch(batch)
+        if batch is not None and named is None:
+            raise OptionsError(
+                "run.backward(): batch= is not from a prepared loader: give the object that the loader has yielded, or "
+                "one of its tensors before any conversion"
+            )
         new = {}
         for iterator in self.list_advanced():
             if iterator.may_be_ahead and named:  # loaders that are zipped are equally far ahead
@@ -393,14 +391,6 @@ class Iterators:
         if samples is None:
             return LossBatches(new, ended, size, weight, bool(repeated))
         return LossBatches(new, ended, max(1, round(samples)), samples, bool(repeated))
-
-    def _identify(self, batch: Any) -> FetchedBatch:
-        if found := self.find_batch(batch):
-            return found
-        raise OptionsError(
-            "run.backward(): batch= is not from a prepared loader: give the object that the loader has yielded, or "
-            "one of its tensors before any conversion"
-        )
 
     def find_batch(self, batch: Any) -> FetchedBatch | None:
         """Return the queue entry of a fetched batch, given the batch or any of its tensors; None if it is unknown.

@@ -62,10 +62,6 @@ class FetchedBatch:
         """The number of its samples, also for a padding batch; 0 if that is not known."""
         return int(self.rows.stop - self.rows.start)
 
-    @property
-    def holds_memory(self) -> bool:
-        return self.yielded is not None or self.collate is not None
-
     def release(self) -> None:
         self.yielded = self.collate = self.marks = None
 
@@ -141,7 +137,8 @@ class BatchQueue:
         """Before a fetch, free the batches that the script has dropped. This is safe in a prefetcher's thread."""
         for batch in self._holding:
             batch.release_unused()
-        self._holding = deque((batch for batch in self._holding if batch.holds_memory), maxlen=ANY_DEPTH)
+        holding = (batch for batch in self._holding if batch.yielded is not None or batch.collate is not None)
+        self._holding = deque(holding, maxlen=ANY_DEPTH)
 
     def renumber(self, offset: int) -> None:
         """Shift the batch indices by `offset`, after a resume or a lost worker has moved the position in the pass."""

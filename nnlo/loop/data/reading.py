@@ -124,7 +124,9 @@ def _start_process(users_function: Callable[[int], None] | None, number: int) ->
 
     A launcher signals all processes of a job, but the worker needs batches until it has saved its checkpoint.
     """
-    _hide_proxy()
+    info = get_worker_info()
+    if info and isinstance(info.dataset, _DatasetProxy):  # torch is to show the user's dataset, and not its proxy
+        set_worker_info(info.dataset._wrapped, info.id, info.num_workers, info.seed)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     survive_time_limit()
     if hasattr(signal, "sigwaitinfo"):
@@ -367,13 +369,6 @@ def install_proxy(loader: DataLoader[Any], collates: bool) -> None:
         vars(loader).update(dataset=_DatasetProxy(loader.dataset, loader.collate_fn), collate_fn=_keep_batch)
     else:
         vars(loader).update(dataset=_DatasetProxy(loader.dataset, _keep_batch))
-
-
-def _hide_proxy() -> None:
-    """In a loader process, let torch's `get_worker_info()` show the user's dataset in the place of its proxy."""
-    info = get_worker_info()
-    if info and isinstance(info.dataset, _DatasetProxy):
-        set_worker_info(info.dataset._wrapped, info.id, info.num_workers, info.seed)
 
 
 def _keep_batch(batch: Any) -> Any:

@@ -390,9 +390,8 @@ class LoaderSource:
             read = partial(self._open_reader, numpy_dtype, isolates, collates_whole, self._choose_reading(may_seed))
             if splitter and all(isinstance(keys, list | np.ndarray) for keys in order.batches[:1]):
                 if splitter.fixed_size and self.trains:
-                    splitter.warn_of_uneven_parts(
-                        self.batch_size or max(map(count_keys, order.batches), default=0), worker
-                    )
+                    full = self.batch_size or max(map(count_keys, order.batches), default=0)
+                    splitter.warn_of_uneven_parts(full, worker)
                 if collates_whole:
                     return CollatedShard(order, read(alone), worker, splitter, self.batch_size, layout=self._layout)
                 return SplitShard(order, read(info), worker, splitter, self.batch_size)
@@ -402,7 +401,9 @@ class LoaderSource:
         full = self.batch_size or splitter.ready_size or refuse(UNKNOWN_SIZE)
         splitter.warn_of_uneven_parts(full, worker)
         arguments = worker, splitter, full, self._layout, not self.passes
-        if not self._collates_slices:
+        # A stream's `collate_fn`, if it is the user's own, gets each worker's samples by themselves.
+        has_samples = isinstance(self.loader.dataset, IterableDataset) and self.batch_size > 0
+        if not (has_samples and is_plain(self.loader)) or self.stacks or self._collates_whole:
             return RowsShard(partial(open_shard, alone), *arguments)
         reading = self._choose_reading(may_seed)
         assert reading is not None
@@ -414,12 +415,6 @@ class LoaderSource:
             return StreamShard(parts, self.sharding, alone, (seed, seeds.number), may_seed)
 
         return CollatingShard(open_parts, *arguments)
-
-    @property
-    def _collates_slices(self) -> bool:
-        """Whether this is a stream whose `collate_fn`, the user's own, gets each worker's samples by themselves."""
-        has_samples = isinstance(self.loader.dataset, IterableDataset) and self.batch_size > 0
-        return has_samples and is_plain(self.loader) and not (self.stacks or self._collates_whole)
 
     def _warn_of_collation(self, worker: WorkerRank, may_seed: bool) -> None:
         """Warn if `collate_whole` has no effect or cannot seed. It is no error, as a later loader may need it."""
@@ -444,24 +439,21 @@ class LoaderSource:
         is_seeded = bool(options.splitter and (may_seed or loader.num_workers))
         is_fixed = bool(options.splitter and options.splitter.has_fixed_reading and not self._collates_whole)
         if is_fixed and self.trains and not options.worker.rank:
-            self._warn_of_fixed_reading(is_seeded, has_own_collation)
+            if not is_seeded:
+                warn_once(
+                    "fixed_micro_batches=True cannot seed the samples of a loader that a thread reads: if it draws "
+                    "random numbers, give it num_workers=1 or more"
+                )
+            if has_own_collation and not is_plain(loader):
+                warn_once(
+                    f"fixed_micro_batches=True cannot collate the micro-batches of a {type(loader).__name__}, which "
+                    "has an __iter__ of its own: if its collate_fn pads or draws, give collate_whole=True"
+                )
         may_train = torch.is_grad_enabled() if self.trains is None else self.trains
         collates_apart = is_own and may_train and not self._collates_whole
         size = options.micro_batch if collates_apart or is_fixed else None
         reading = Reading(is_seeded, collates_apart, takes_batches, has_getitems(loader.dataset), size)
         return replace(reading, keeps_whole=True, is_fixed=is_fixed)
-
-    def _warn_of_fixed_reading(self, is_seeded: bool, has_own_collation: bool) -> None:
-        if not is_seeded:
-            warn_once(
-                "fixed_micro_batches=True cannot seed the samples of a loader that a thread reads: if it draws "
-                "random numbers, give it num_workers=1 or more"
-            )
-        if has_own_collation and not is_plain(self.loader):
-            warn_once(
-                f"fixed_micro_batches=True cannot collate the micro-batches of a {type(self.loader).__name__}, which "
-                "has an __iter__ of its own: if its collate_fn pads or draws, give collate_whole=True"
-            )
 
     def _draw_order(self, seeds: PassSeeds, seed: int, noise: int) -> PassOrder:
         generator = None
@@ -473,12 +465,7 @@ class LoaderSource:
         return replace(order, noise=noise, sizes=None if seeds.evaluated else self.sizes)
 
     def _open_reader(
-        self,
-        dtype: torch.dtype | None,
-        isolates: bool,
-        collates_whole: bool,
-        reading: Reading | None,
-        info: WorkerInfo,
+        self, dtype: torch.dtype | None, isolates: bool, collates_whole: bool, reading: Reading | None, info: WorkerInfo
     ) -> BatchReader:
         if self._copy is None or not self.loader.persistent_workers:
             feed = Feed(self.loader)

@@ -220,13 +220,12 @@ class CollatedShard(SplitShard):
         self._layout.lengths |= states[0].get("layout", {})
 
 
+@dataclass(eq=False)
 class RowsShard(Shard):
     """Reads every global batch whole and keeps this worker's rows, for ready batches and most streams.
 
     Args:
         open_whole: Opens the unsharded pass, as a single process would read it.
-        worker: This worker's rank.
-        splitter: Cuts the batches.
         full: The size of a full batch.
         layout: Which tensors of a batch have a row per sample, as learned in earlier passes.
         is_first: Whether the script has not trained on the loader yet, also before a resume.
@@ -234,22 +233,15 @@ class RowsShard(Shard):
 
     is_split = cuts_rows = True
 
-    def __init__(
-        self,
-        open_whole: Callable[[], Shard],
-        worker: WorkerRank,
-        splitter: Splitter,
-        full: int,
-        layout: BatchLayout,
-        is_first: bool,
-    ) -> None:
-        self.worker = worker
-        self._open_whole = open_whole
-        self._whole = open_whole()
-        self._splitter = splitter
-        self._full = full
-        self._layout = layout
-        self._is_first = is_first
+    open_whole: Callable[[], Shard]
+    worker: WorkerRank
+    splitter: Splitter
+    full: int
+    layout: BatchLayout
+    is_first: bool
+
+    def __post_init__(self) -> None:
+        self._whole = self.open_whole()
         self._ahead: deque[Any] = deque()
         self._first_batch: list[float] = []
 
@@ -266,7 +258,7 @@ class RowsShard(Shard):
         return self._first_batch
 
     def take(self) -> tuple[Any, BatchMetadata] | None:
-        if not (self.position or self._layout.lengths):
+        if not (self.position or self.layout.lengths):
             self._learn_layout()
         if not (self._ahead or self._read_ahead()):
             return None
@@ -274,10 +266,10 @@ class RowsShard(Shard):
         if not self.position:
             self._first_batch = fingerprint(batch)
         self.position += 1
-        samples = count_rows(batch, self._layout)
-        part = self._splitter.describe_part(samples, self._full, self.worker)
+        samples = count_rows(batch, self.layout)
+        part = self.splitter.describe_part(samples, self.full, self.worker)
         assert part.rows is not None
-        return self._layout.take(batch, part.rows, samples), part
+        return self.layout.take(batch, part.rows, samples), part
 
     def _read_ahead(self) -> bool:
         """Read one more whole batch into the look-ahead buffer; return False at the end of the pass."""
@@ -293,12 +285,12 @@ class RowsShard(Shard):
             OptionsError: If a first pass has no full batch, unless the pass is a single short batch.
         """
         while len(self._ahead) < FIRST_BATCHES and self._read_ahead():
-            if fits(self._ahead[-1], self._full):
-                self._layout.take(self._ahead[-1], ALL_ROWS, self._full)
+            if fits(self._ahead[-1], self.full):
+                self.layout.take(self._ahead[-1], ALL_ROWS, self.full)
                 return
-        is_short = len(self._ahead) <= 1 and all(count_rows(batch, self._layout) < self._full for batch in self._ahead)
-        if self._is_first and not is_short:
-            self._layout.take(self._ahead[0], ALL_ROWS, self._full)
+        is_short = len(self._ahead) <= 1 and all(count_rows(batch, self.layout) < self.full for batch in self._ahead)
+        if self.is_first and not is_short:
+            self.layout.take(self._ahead[0], ALL_ROWS, self.full)
 
     def take_padding(self) -> tuple[Any, BatchMetadata]:
         raise DataError("split_batches=True: the stream is longer on another worker: let all yield the same batches")
@@ -308,16 +300,16 @@ class RowsShard(Shard):
         state = self.state_dict(steps)
         self._whole.close()
         self._ahead.clear()
-        self._whole = self._open_whole()
+        self._whole = self.open_whole()
         self.load_state_dict([state], state)
 
     def state_dict(self, done: int) -> Tree:
         whole = self._whole.state_dict(self._whole.position - len(self._ahead) - (self.position - done))
-        return {"position": done, "whole": whole, "layout": dict(self._layout.lengths)}
+        return {"position": done, "whole": whole, "layout": dict(self.layout.lengths)}
 
     def load_state_dict(self, states: Sequence[Tree], own: Tree | None) -> None:
         self.position = states[0]["position"]
-        self._layout.lengths |= states[0].get("layout", {})
+        self.layout.lengths |= states[0].get("layout", {})
         self._whole.load_state_dict([states[0]["whole"]], states[0]["whole"])
 
     def close(self) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -17,7 +17,6 @@ from nnlo.loop.data.contents import find_differences
 from nnlo.loop.epochs import PlainLoop
 from nnlo.loop.handover import OPEN_END, Stage
 from nnlo.loop.logs import VALIDATION_PREFIX
-from nnlo.loop.objects import LoopObjects
 from nnlo.loop.optimizers import read_rate
 from nnlo.loop.progress import Progress
 from nnlo.loop.roles.setup import Length
@@ -54,7 +53,12 @@ class StepWarnings:
             progress.before_start.append(self._find_plateaus)
 
     def _find_plateaus(self) -> None:
-        self._plateaus = find_plateau_schedulers(self._state.objects)
+        """Find the plateau schedulers of the prepared optimizers. Call this before the training freezes the heap.
+
+        Unlike other schedulers, they leave no mark on their optimizer, so only the garbage collector knows them.
+        """
+        plateaus = [item for item in gc.get_objects() if issubclass(type(item), ReduceLROnPlateau)]
+        self._plateaus = [plateau for plateau in plateaus if drives_any(plateau, self._state.objects.optimizers)]
 
     def _check_start(self, length: Length) -> None:
         driver = self._driver
@@ -107,7 +111,9 @@ class StepWarnings:
         self._after_step = None
         if (plateaus := self._plateaus) is not None:
             self._plateaus = None
-            if _has_unprepared_scheduler(objects, plateaus):
+            scheduled = filter(has_scheduler, objects.optimizers)
+            lacks_scheduler = any(all(not drives_any(part, [one]) for part in objects.parts) for one in scheduled)
+            if lacks_scheduler or any(all(part is not plateau for part in objects.parts) for plateau in plateaus):
                 raise OptionsError(
                     "a scheduler is not prepared, so no checkpoint holds it, and a resumed run would start its "
                     "schedule over: pass it to run.prepare() too"
@@ -159,23 +165,6 @@ class StepWarnings:
                     "each, write `for step in run.steps(n)` instead of range(n)"
                 )
             self._micro_steps_at_validation = self._progress.micro_steps
-
-
-def find_plateau_schedulers(objects: LoopObjects) -> list[ReduceLROnPlateau]:
-    """Return the plateau schedulers of the prepared optimizers. Call this before the training freezes the heap.
-
-    Unlike torch's other schedulers, they leave no mark on their optimizer, so only the garbage collector knows them.
-    """
-    plateaus = [item for item in gc.get_objects() if issubclass(type(item), ReduceLROnPlateau)]
-    return [plateau for plateau in plateaus if drives_any(plateau, objects.optimizers)]
-
-
-def _has_unprepared_scheduler(objects: LoopObjects, plateaus: Iterable[ReduceLROnPlateau]) -> bool:
-    """Whether checkpoints would miss a scheduler of a prepared optimizer, such as one of the `plateaus`."""
-    for optimizer in filter(has_scheduler, objects.optimizers):
-        if not any(drives_any(part, [optimizer]) for part in objects.parts):
-            return True
-    return any(all(part is not plateau for part in objects.parts) for plateau in plateaus)
 
 
 @contextmanager

@@ -68,7 +68,8 @@ class NormForward(SyncForward):
 
     @outside_compiler
     def _run_with_statistics(self, *arguments: Any, **keywords: Any) -> Any:
-        is_local = self._is_local or self._loop_group.has_micro_batches
+        # The workers may have unequal numbers of micro-batches.
+        is_local = self._is_local or self._loop_group.collectives.is_in_accumulation
         if not is_local and self._is_in_step:
             return super()._run_with_statistics(*arguments, **keywords)
         # Outside a step, a `SyncBatchNorm` on a GPU is left to the script's process group. On a CPU, torch refuses.
@@ -86,7 +87,7 @@ class _LoopStepGroup:
     """
 
     def __init__(self, collectives: Collectives) -> None:
-        self._collectives = collectives
+        self.collectives = collectives
         self._fetcher = collectives.fetcher
         self._state = collectives.state
         self._held = HeldPart(collectives)
@@ -98,19 +99,14 @@ class _LoopStepGroup:
         return (evaluation.shard.is_split if evaluation else bool(self._fetcher.splitter)) and self._held.is_held
 
     @property
-    def has_micro_batches(self) -> bool:
-        """Whether `Run.accumulate` is working through micro-batches, of which the workers may have unequal numbers."""
-        return self._collectives.is_in_accumulation
-
-    @property
     def is_in_step(self) -> bool:
-        if not self._collectives.rendezvous.is_lockstep or self._collectives.progress.is_finished:
+        if not self.collectives.rendezvous.is_lockstep or self.collectives.progress.is_finished:
             return False
         iterator = self._fetcher.find_reading() or self._fetcher.find_training()
         if iterator is not None and iterator.source.trains:
             return True
         repeated = self._state.iterators.repeated
-        counts_steps = self._collectives.progress.policy.counts_steps
+        counts_steps = self.collectives.progress.policy.counts_steps
         goes_on = repeated and (counts_steps or repeated.state is IteratorState.REPEATED)
         return torch.is_grad_enabled() and bool(self._held.has_training_batch or goes_on or not self._fetcher.first)
 
@@ -119,33 +115,30 @@ class _LoopStepGroup:
 
     @property
     def sums_on_device(self) -> bool:
-        driver = self._collectives.driver
+        driver = self.collectives.driver
         return driver.allreduce is not None and driver.device_group is not None
 
-    def add_up(self, layer: int, vector: Tensor) -> Tensor:
-        return self._add_up(layer, vector)
-
     def add_up_gradients(self, layer: int, vector: Tensor) -> Tensor:
-        return self._add_up(-layer, vector)
+        return self.add_up(-layer, vector)
 
-    def _add_up(self, place: int, vector: Tensor) -> Tensor:
+    def add_up(self, layer: int, vector: Tensor) -> Tensor:
         """Return the sum of `vector` over the workers, after checking that all are at the same layer.
 
-        `place` is the number of the layer, negated in a backward pass.
+        `layer` is the number of the layer, negated in a backward pass.
         """
-        collectives = self._collectives
+        collectives = self.collectives
         driver = collectives.driver
         if driver.worker.world_size == 1:
             return vector
         self._state.has_gathered = True
-        call = self._state.norm_names.describe(place, len(vector))
+        call = self._state.norm_names.describe(layer, len(vector))
         iterator = collectives.begin_call(call)
         if iterator and iterator.source.trains and driver.handover.stage is Stage.DONE:
             iterator.is_joined = True  # as in `update_bn`, these statistics are the result of the pass
         total: Tensor | None
         if worker := driver.allreduce:
             worker.rendezvous.loader = name_loader(iterator)
-            rows, total = driver.ask(partial(worker.rendezvous.call_layer, place, vector))
+            rows, total = driver.ask(partial(worker.rendezvous.call_layer, layer, vector))
             if rows is not None:
                 _check_places(rows[:, RECORD : RECORD + 2], self._state.norm_names)
                 if total is not None:

@@ -25,7 +25,7 @@ from nnlo.tensors.gather.joining import Joined, Joining, join_alone
 from nnlo.tensors.gather.messages import Message, pack_parts, read_message, write_part
 from nnlo.tensors.gather.parts import ListMemory, Part, Piece
 from nnlo.tensors.gather.rows import TensorParts, interleave_samples
-from nnlo.tensors.rows import Form, count_bytes, view_tensors
+from nnlo.tensors.rows import count_bytes, view_tensors
 from nnlo.tensors.structure import map_leaves
 from nnlo.torch_compat import is_in_autograd_function, is_in_backward_pass, is_in_func_transform
 
@@ -81,7 +81,7 @@ class BatchGatherer:
         samples = self._fetcher.count_samples()
         sizes = {batch.size for batch in self._state.iterators.list_held(None)}  # of other loaders too
         part = read_part(value, {samples, *sizes} - {0}, self._lists)
-        exchanged = self.exchange(part, held.is_padding(part.tensors, after_step=True))
+        exchanged = self._exchange(part, held.is_padding(part.tensors, after_step=True))
         joining = exchanged.joining
         joining.check(part)
         for text in list_warnings(joining, exchanged.parts, min({samples, *sizes})):
@@ -90,7 +90,29 @@ class BatchGatherer:
         if joining.joins_items and self._is_interleaved:
             places = torch.arange(sum(exchanged.samples), device="cpu")
             order = interleave_samples(places, exchanged.samples, exchanged.samples).tolist()
-        return Joined(joining, self.join(exchanged), order)
+        return Joined(joining, self._join(exchanged), order)
+
+    def gather_any(self, value: Any) -> Any:
+        """Join the tensors in `value`, also outside the batches of prepared loaders. See `Run.gather`."""
+        if self._collectives.is_accumulating:
+            raise OptionsError("run.gather() cannot join the micro-batches of run.accumulate(): write nnlo.gather()")
+        own = [leaf if leaf.dim() else leaf[None] for leaf in _list_tensors(value)]
+        is_padding = self._held.is_padding(own)
+        exchanged = self._exchange(Part([Piece(tuple(own), [], ListMemory())]), is_padding)
+        joined = iter(self._join(exchanged, self._keeps_padding(own) and is_padding))
+        return map_leaves(value, _is_leaf, lambda _: next(joined))
+
+    def _keeps_padding(self, own: list[Tensor]) -> bool:
+        """Return whether a worker with a padding (dummy) batch needs its dummy rows in the result of the all-gather.
+
+        A loss of a worker's own rows against all, as in `queries @ gather(keys).T`, looks for them there. An evaluation
+        gets only the real rows.
+        """
+        iterator = self._fetcher.find_reading()
+        if iterator is None or iterator.use is not Use.READING:
+            return True
+        needs_gradient = torch.is_grad_enabled() and any(tensor.requires_grad for tensor in own)
+        return needs_gradient and not (iterator.evaluates or iterator.current.index)  # so a backward pass will follow
 
     @property
     def _is_interleaved(self) -> bool:
@@ -100,7 +122,7 @@ class BatchGatherer:
 
     # The forward pass.
 
-    def exchange(self, part: Part, is_padding: bool) -> Exchanged:
+    def _exchange(self, part: Part, is_padding: bool) -> Exchanged:
         """All-gather the workers' parts. Raise TrainingError if they have different numbers of fields."""
         if self._driver.worker.world_size > 1:
             check_untransformed(part.tensors, is_in_func_transform)  # such a tensor has no storage to serialise
@@ -131,12 +153,15 @@ class BatchGatherer:
             return answers, messages
         if driver.allreduce and not driver.allreduce.rendezvous.are_buckets_level:  # as a checkpoint is recomputed
             return self._send_by_host(part, counts, leaves_on_device=False)
-        rows = _RowTable(forms, driver.device)
+        # A row of bytes for each worker holds all its tensors, which may have any dtypes and lengths.
+        width = max(_LEAST_BYTES, *map(count_bytes, forms))
+        table = torch.empty(len(forms), width, dtype=torch.uint8, device=driver.device)
+        views = [view_tensors(row, own) for row, own in zip(table, forms, strict=True)]
         on_device = [tensor.detach() for tensor in part.tensors if not tensor.is_cpu]
-        for target, tensor in zip(rows.tensors[driver.worker.rank], on_device, strict=True):
+        for target, tensor in zip(views[driver.worker.rank], on_device, strict=True):
             target.copy_(tensor)
-        self._collectives.rendezvous.wait(group.all_gather_in_place(rows.table))
-        for message, tensors in zip(messages, rows.tensors, strict=True):
+        self._collectives.rendezvous.wait(group.all_gather_in_place(table))
+        for message, tensors in zip(messages, views, strict=True):
             message.tensors[:] = [tensors.pop(0) if tensor is None else tensor for tensor in message.tensors]
         return answers, messages
 
@@ -147,13 +172,18 @@ class BatchGatherer:
         answers = self._collectives.join(GATHER, data)
         return answers, [read_message(answer.value.numpy()) for answer in answers if len(answers) > 1]
 
-    def join(self, exchanged: Exchanged, keeps_padding: bool = False) -> list[Tensor]:
+    def _join(self, exchanged: Exchanged, keeps_padding: bool = False) -> list[Tensor]:
         """Concatenate the gathered slices into differentiable tensors. `keeps_padding` keeps dummy rows too."""
         own, parts, samples, joining, peers = exchanged
         if not parts:
             return own
         for part in parts:
-            self._check_shapes(part.row_shapes)
+            if len(part.row_shapes) > 1:
+                first, second = (", ".join(map(str, ["n", *shape])) for shape in part.row_shapes[:2])
+                raise DataError(
+                    f"gather: the workers' parts have the shapes ({first}) and ({second}), which cannot be joined by "
+                    f"rows: {self._name_cure()}"
+                )
         joined = join_with_gradients(parts, own, self._make_backflow(peers, parts[0].counts[parts[0].worker]))
         # A reentrant checkpoint gathers without gradients now, and with them in the backward pass.
         if is_in_autograd_function() or any(tensor.requires_grad for tensor in joined):
@@ -166,14 +196,6 @@ class BatchGatherer:
         if tracker := self._state.iterators.padding_tracker:
             tracker.forget(joined)
         return joined
-
-    def _check_shapes(self, row_shapes: list[torch.Size]) -> None:
-        if len(row_shapes) > 1:
-            first, second = (", ".join(map(str, ["n", *shape])) for shape in row_shapes[:2])
-            raise DataError(
-                f"gather: the workers' parts have the shapes ({first}) and ({second}), which cannot be joined by rows: "
-                + self._name_cure()
-            )
 
     def _name_cure(self) -> str:
         """Return the advice for the error message about slices whose shapes differ between the workers."""
@@ -236,36 +258,6 @@ class BatchGatherer:
         return received, list(map(any, zip(*all_flags, strict=True)))
 
 
-class AllGather:
-    """Implements `Run.gather` with the `gatherer`'s collectives, also outside the batches of prepared loaders."""
-
-    def __init__(self, collectives: Collectives, gatherer: BatchGatherer) -> None:
-        self._collectives = collectives
-        self._gatherer = gatherer
-        self._held = HeldPart(collectives)
-
-    def __call__(self, value: Any) -> Any:
-        if self._collectives.is_accumulating:
-            raise OptionsError("run.gather() cannot join the micro-batches of run.accumulate(): write nnlo.gather()")
-        own = [leaf if leaf.dim() else leaf[None] for leaf in _list_tensors(value)]
-        is_padding = self._held.is_padding(own)
-        exchanged = self._gatherer.exchange(Part([Piece(tuple(own), [], ListMemory())]), is_padding)
-        joined = iter(self._gatherer.join(exchanged, self._keeps_padding(own) and is_padding))
-        return map_leaves(value, _is_leaf, lambda _: next(joined))
-
-    def _keeps_padding(self, own: list[Tensor]) -> bool:
-        """Return whether a worker with a padding (dummy) batch needs its dummy rows in the result of the all-gather.
-
-        A loss of a worker's own rows against all, as in `queries @ gather(keys).T`, looks for them there. An evaluation
-        gets only the real rows.
-        """
-        iterator = self._collectives.fetcher.find_reading()
-        if iterator is None or iterator.use is not Use.READING:
-            return True
-        needs_gradient = torch.is_grad_enabled() and any(tensor.requires_grad for tensor in own)
-        return needs_gradient and not (iterator.evaluates or iterator.current.index)  # so a backward pass will follow
-
-
 def _is_leaf(part: Any) -> bool:
     return not (part is None or isinstance(part, tuple | list | Mapping) or dataclasses.is_dataclass(part))
 
@@ -282,19 +274,3 @@ def _list_tensors(value: Any) -> list[Tensor]:
 
     map_leaves(value, _is_leaf, collect)
     return tensors
-
-
-class _RowTable:
-    """A device buffer for an all-gather, with one row of bytes per worker that holds all of that worker's tensors.
-
-    The tensors may have any dtypes and lengths, and stay on the GPUs.
-
-    Attributes:
-        table: The memory, uint8 of shape (workers, n).
-        tensors: Views of each worker's tensors.
-    """
-
-    def __init__(self, forms: Sequence[Sequence[Form]], device: torch.device) -> None:
-        width = max(_LEAST_BYTES, *map(count_bytes, forms))
-        self.table = torch.empty(len(forms), width, dtype=torch.uint8, device=device)
-        self.tensors = [view_tensors(row, own) for row, own in zip(self.table, forms, strict=True)]

@@ -123,13 +123,11 @@ class GradientMean(Exchange):
             self._queue = BucketQueue(len(runs), self._start_bucket, background, self._is_done, self._may_start)
         if self._bucket_bytes and len(runs) > 1:
             self._rendezvous.buckets = self._queue
-            self._track(parameters, layout)
-
-    def _track(self, parameters: list[nn.Parameter], layout: Layout) -> None:
-        frozen = nn.ParameterList(parameter for parameter in parameters if not parameter.requires_grad)
-        frozen.requires_grad_(True)  # torch gives no hook to a frozen parameter
-        self._tracker = self._queue.tracker = GradientTracker(parameters, layout, self._bucket_bytes, self._on_gradient)
-        frozen.requires_grad_(False)
+            frozen = nn.ParameterList(parameter for parameter in parameters if not parameter.requires_grad)
+            frozen.requires_grad_(True)  # torch gives no hook to a frozen parameter
+            self._tracker = GradientTracker(parameters, layout, self._bucket_bytes, self._on_gradient)
+            self._queue.tracker = self._tracker
+            frozen.requires_grad_(False)
 
     @property
     def overlaps(self) -> bool:

@@ -211,7 +211,14 @@ class LoopEngine(GradientEngine):
         assert micro_step.loss is not None
         self._used_micro_steps += 1
         repetitions = min(map(micro_step.steps.count, micro_step.steps), default=1)
-        self._add_to_sums(micro_step.loss if repetitions == 1 else micro_step.loss / repetitions, micro_step.weight)
+        loss = micro_step.loss if repetitions == 1 else micro_step.loss / repetitions
+        weight = micro_step.weight
+        if weight and self._totals is not None:
+            self._totals[0] += loss.item() * weight
+            self._totals[1] += weight
+        elif weight:
+            self.metric_sums[0].add_(loss.to(self.metric_sums.device), alpha=weight)
+            self.metric_sums[1].add_(weight)
         if self._step_log:
             self._step_log.write(self._optimizers.last_rate, self._state.recent_logs)
         if self._collect(micro_step):
@@ -227,16 +234,6 @@ class LoopEngine(GradientEngine):
         if not micro_step.weight:
             self.missing.void()
 
-    def _add_to_sums(self, loss: Tensor, weight: float) -> None:
-        if not weight:
-            return
-        if self._totals is None:
-            self.metric_sums[0].add_(loss.to(self.metric_sums.device), alpha=weight)
-            self.metric_sums[1].add_(weight)
-        else:
-            self._totals[0] += loss.item() * weight
-            self._totals[1] += weight
-
     def _follow_settings(self) -> list[float]:
         """Pass the optimizer's current hyperparameters to the worker's algorithm, and return them as a flat list."""
         row = self._optimizers.settings.read()
@@ -249,10 +246,7 @@ class LoopEngine(GradientEngine):
         was_timed = self._watchdog.is_timing
         self._watchdog.end()
         began = self._work_clock.now()
-        with (
-            self.device_waiting(),
-            self._transport.trace.span("collective"),
-        ):
+        with self.device_waiting(), self.trace.span("collective"):
             yield
         self.waited_seconds += self._work_clock.now() - began
         if was_timed or self.activity is Activity.TRAINING:

@@ -106,6 +106,7 @@ class LoopRoles(TrainingKind):
     step_recorder: ClassVar[type[rank_zero.LoopStepRecorder]] = rank_zero.LoopStepRecorder
     update_filter: ClassVar[type[UpdateFilter]] = UpdateFilter
     coordinator: ClassVar[type[PeerCoordinator]] = rank_zero.LoopPeerCoordinator
+    encoding_worker: ClassVar[type[LoopCollectiveWorker]] = LoopCollectiveWorker  # the worker with a codec
     sends_settings = False
     is_loop = True
     own_loss = "of the loop"
@@ -301,10 +302,8 @@ class LoopRoles(TrainingKind):
     ) -> PeerWorker:
         if context.plan.pattern is Pattern.GOSSIP:
             return LoopNode(self.state, transport, workers, job, context)
-        return self._make_collective_worker(job, transport, workers, job, context)
-
-    def _make_collective_worker(self, job: JobPlan, *arguments: Any) -> LoopCollectiveWorker:
-        return LoopCollectiveWorker(self.state, *arguments)
+        role = self.encoding_worker if job.algorithm.codec else LoopCollectiveWorker
+        return role(self.state, transport, workers, job, context)
 
     def make_engine(self, *arguments: Any) -> LoopEngine:
         assert self.follower is not None
@@ -340,16 +339,14 @@ class AllreduceRoles(LoopRoles):
         context.local_state.is_collected = False
         return await super().connect(transport, job, context)
 
-    def _make_collective_worker(self, job: JobPlan, *arguments: Any) -> LoopCollectiveWorker:
+    def make_peer_worker(self, *arguments: Any) -> PeerWorker:
         self.allreduce = AllreduceWorker(self.handover, self.state, *arguments)
         return self.allreduce
 
 
 class LocalRoles(LoopRoles):
     engine = LocalStepEngine
-
-    def _make_collective_worker(self, job: JobPlan, *arguments: Any) -> LoopCollectiveWorker:
-        return (EncodingWorker if job.algorithm.codec else LoopCollectiveWorker)(self.state, *arguments)
+    encoding_worker = EncodingWorker
 
 
 class GuidedRoles(LoopRoles):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, closing, nullcontext
+from contextlib import ExitStack, closing
 from enum import IntEnum
 from functools import partial
 from numbers import Integral, Real
@@ -37,6 +37,8 @@ from nnlo.tensors.structure import count_samples, list_arrays, map_tensors
 #: If the functions of so many batches have all gathered, or none, the next is expected to do the same. A loop may have
 #: several functions.
 _TRUSTED_BATCHES = 8
+#: As in `MicroBatchPass.start`.
+_Fallback = Callable[[], list[MicroBatch]]
 
 
 class Gathered(IntEnum):
@@ -137,9 +139,13 @@ class Accumulator:
             self._gathered = max(self._gathered, Gathered.OUTPUTS if has_gradient else Gathered.CONSTANTS)
             return joined
 
-        within: Any = self._collectives.within_accumulation() if self._most else nullcontext({})
-        with within as logged, GatherContext(note_gather):
-            returned = function(batch)
+        logged: dict[str, Any] = {}
+        self._collectives.micro_batch_logs = logged if self._most else None
+        try:
+            with GatherContext(note_gather):
+                returned = function(batch)
+        finally:
+            self._collectives.micro_batch_logs = None
         self._settle_cut(gathers=False)
         entries = _read_entries(returned) if return_dict else {}
         if any(map(has_rows, entries.values())):
@@ -178,9 +184,8 @@ class Accumulator:
             if len(micro_batches) == 1 and not (splitter and splitter.fixed_size):
                 part = micro_batches[0].batch
                 result = run_uncut(step, part, self._state, share_failure) if share_failure else step(part)
-                loss = self._backward(
-                    result, samples if result.weight is None or samples == 0 else result.weight, named
-                )
+                weight = samples if result.weight is None or samples == 0 else result.weight
+                loss = self._backward(result, weight, named)
                 scores = [_Score.of(result, micro_batches[0].samples if samples is None else samples)]
             else:
                 self._batches += 1
@@ -188,9 +193,9 @@ class Accumulator:
                 current = MicroBatchPass(
                     step, micro_batches, self._state, self._lists, self._is_fixed, checks, share_failure=share_failure
                 )
-                learner = _LoopLearner(self._collectives, self._stepping, samples, fallback)
+                learner = _LoopLearner(self._collectives, self._stepping, samples)
                 with closing(current):
-                    loss = learner.run(current, named, len(micro_batches), self._most, self._batches == 1)
+                    loss = learner.run(current, fallback, named, len(micro_batches), self._most, self._batches == 1)
                 scores = learner.scores
                 if restore := self._collectives.progress.final_buffers:  # of a training that has stopped
                     restore()
@@ -218,14 +223,11 @@ class Accumulator:
         """The `ShareFailure` of a loop. Unlike `nnlo.gather`, it also hears a worker with a padding batch."""
         return torch.cat([answer.value for answer in self._collectives.exchange(GATHER, own)])
 
-    def _cut(self, batch: Any) -> tuple[CutBatch, Callable[[], list[MicroBatch]]]:
+    def _cut(self, batch: Any) -> tuple[CutBatch, _Fallback]:
         """Cut the batch for the function, whose first run shows which micro-batches it needs.
 
         A function that gathers needs the rows of the whole batch, and any other the micro-batches that `collate_fn`
         has made. If the first run has had the others, the pass begins again. So earlier calls only save that run.
-
-        Returns:
-            The cut, and the `fallback` of `MicroBatchPass.start`.
         """
         reading = self._collectives.fetcher.find_reading()
         by_rows = self._always_gathers and self._batches >= _TRUSTED_BATCHES and not self._is_fixed
@@ -287,26 +289,9 @@ def _fill_up(micro_batches: list[MicroBatch], count: int) -> list[MicroBatch]:
 
 
 class _LoopLearner:
-    """The `Learner` of one batch, whose gradient is in the parameters' `.grad`.
+    """The `Learner` of one batch, whose gradient is in the parameters' `.grad`. `samples` is as in `CutBatch`."""
 
-    Args:
-        collectives: The workers' collective calls.
-        stepping: The mode's implementation of `Run.backward`.
-        samples: As in `CutBatch`.
-        fallback: As in `MicroBatchPass.start`.
-
-    Attributes:
-        scores: What each micro-batch has given.
-    """
-
-    def __init__(
-        self,
-        collectives: Collectives,
-        stepping: Stepping,
-        samples: int | None,
-        fallback: Callable[[], list[MicroBatch]],
-    ) -> None:
-        self._fallback = fallback
+    def __init__(self, collectives: Collectives, stepping: Stepping, samples: int | None) -> None:
         self._driver = collectives.driver
         self._objects = collectives.state.objects
         self._stepping = stepping
@@ -316,9 +301,11 @@ class _LoopLearner:
         self._has_weights = False
         self._has_divisors = False
         self._is_last = False
-        self.scores: list[_Score] = []
+        self.scores: list[_Score] = []  # of each micro-batch
 
-    def run(self, current: MicroBatchPass, named: Any, count: int, most: int, is_first: bool) -> Tensor:
+    def run(
+        self, current: MicroBatchPass, fallback: _Fallback, named: Any, count: int, most: int, is_first: bool
+    ) -> Tensor:
         """Accumulate the gradients of `count` micro-batches of at most `most` samples, and return the loss.
 
         `named` is `Run.backward`'s `batch`, and `is_first` says that no earlier batch has had micro-batches.
@@ -342,14 +329,16 @@ class _LoopLearner:
         with self._unsynced:
             for root in replicated if count > 1 or learns_graph else ():
                 self._unsynced.enter_context(root.no_sync())
-            current.start(self._fallback)
+            current.start(fallback)
             if learns_graph:
                 self._unsynced.close()
                 current.forget_first()
             self._check(current)
             try:
-                if not current.needs_row_gradients:
-                    self._hold_gradients()
+                if not current.needs_row_gradients:  # `rescale` must leave the `.grad` of earlier batches as it is
+                    self._held = {parameter: parameter.grad for parameter in self._objects.list_optimized()}
+                    for parameter in self._held:
+                        parameter.grad = None
                 loss = accumulation.begin()
                 if not (accumulation.weight or distributed.roots):  # then nothing is differentiated
                     self.rescale(1.0)
@@ -372,12 +361,6 @@ class _LoopLearner:
             raise OptionsError("run.accumulate() with DDP or FSDP takes one gather of outputs: gather them in a tuple")
         if distributed.is_sharded and not (self._stepping.syncs or current.needs_row_gradients):
             raise OptionsError("run.accumulate() cannot weight the gradients that FSDP holds back: drop run.no_sync()")
-
-    def _hold_gradients(self) -> None:
-        """Set aside the `.grad` of earlier batches, which `rescale` must leave as it is."""
-        self._held = {parameter: parameter.grad for parameter in self._objects.list_optimized()}
-        for parameter in self._held:
-            parameter.grad = None
 
     # As a `Learner`.
 

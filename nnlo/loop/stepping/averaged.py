@@ -201,7 +201,11 @@ class AveragedStepping(Stepping):
             self._reweighed = loss.detach(), counted.detach()
         return counted, batches._replace(divisor=divisor)
 
+    def _read_loss(self, loss: Tensor, micro_step: MicroStep) -> Any:
+        return self._scale_for_mean(super()._read_loss(self._follow_terms(loss), micro_step), micro_step)
+
     def _follow_terms(self, loss: Any) -> Any:
+        """Return the last loss, or one that contains it, with the factors that its terms have got."""
         if self._reweighed is None:
             return loss
         before, after = self._reweighed
@@ -325,11 +329,14 @@ class AveragedStepping(Stepping):
         return self._collectives.mean(self._scale_for_mean(self._follow_terms(loss), micro_step), micro_step.weight)
 
     def _scale_for_mean(self, loss: Any, micro_step: MicroStep) -> Any:
+        """Return the last loss such that the workers' mean, weighted as their micro-steps are, is the loss of all."""
         if self._loss_share is None:
             return loss
         if not self._loss_share:  # a mean over nothing is NaN
             return torch.zeros_like(loss) if isinstance(loss, Tensor) else 0.0
-        return micro_step.scale_summand(loss * self._loss_share)
+        loss = loss * self._loss_share
+        has_weights = micro_step.weight and micro_step.total_weight
+        return loss * (micro_step.total_weight / micro_step.weight) if has_weights else loss
 
     def _end_step(self, optimizer: Optimizer | None) -> None:
         self.handover.has_stepped |= self.state.has_pending_gradients
@@ -384,16 +391,11 @@ class SplitStepping(AveragedStepping):
     def backward(self, *args: Any, **kwargs: Any) -> None:
         self.state.generators.note_loss()
         super().backward(*args, **kwargs)
-        if self._is_aborted and self._before_abort is None:
+        if self._driver.has_lost_worker and self._before_abort is None:
             self._before_abort = copy.deepcopy(self.state.objects.state_dict()), self.state.step
         if self.state.iterators.drawn.fetched and not self.state.iterators.trained:
             self.state.backward_passes += 1
             self._reseed()
-
-    @property
-    def _is_aborted(self) -> bool:
-        worker = self._driver.allreduce
-        return worker is not None and worker.rendezvous.lost is not None
 
     def _reseed(self) -> None:
         """Reseed the worker's generators, so that the next random batch does not depend on what dropout has drawn.
@@ -406,7 +408,7 @@ class SplitStepping(AveragedStepping):
             RngState.seed_torch(seed)
 
     def _end_step(self, optimizer: Optimizer | None) -> None:
-        if not self._is_aborted:
+        if not self._driver.has_lost_worker:
             self._passes_at_step = self.state.backward_passes
         elif self._progress.policy.counts_steps:  # which ends the micro-step later, after the scheduler's step
             return

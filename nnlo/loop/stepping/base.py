@@ -27,8 +27,6 @@ from nnlo.loop.roles.setup import LoopRoles
 from nnlo.loop.state import Gradients
 from nnlo.torch_compat import mark_stepped
 
-#: A micro-step ends after this many optimizer steps even without a new batch, so that workers exchange and report.
-_MOST_STEPS = 64
 #: A function that runs a backward pass, and takes the keywords of `Tensor.backward`.
 Differentiate = Callable[..., None]
 
@@ -49,14 +47,14 @@ class Stepping(ABC):
         roles: The class that sets up the roles for this family of modes.
         is_lockstep: Whether all workers make the same calls, and so have the same weights.
         syncs: False within `Run.no_sync`.
-        most_steps: The number of optimizer steps after which a micro-step ends in any case.
+        most_steps: A micro-step ends after this many optimizer steps in any case, so that workers exchange and report.
         trainable: The parameters that were trainable when they were prepared.
     """
 
     roles: ClassVar[type[LoopRoles]]
     is_lockstep = False
     syncs = True
-    most_steps = _MOST_STEPS
+    most_steps = 64
 
     def __init__(self, collectives: Collectives) -> None:
         self._collectives = collectives
@@ -79,7 +77,7 @@ class Stepping(ABC):
         if self.handover.stage is Stage.SETUP:
             self.trainable |= dict.fromkeys(parameters)
         self._watch(parameters)
-        self.replace_method(optimizer, "step", wrap_method(optimizer, optimizer.step, self._step))
+        self._wrap_method(optimizer, "step", self._step)
 
     def _watch(self, parameters: Iterable[Any]) -> None:
         for parameter in set(filterfalse(is_lazy, parameters)) - self._watched:
@@ -89,14 +87,20 @@ class Stepping(ABC):
     def _note_gradient(self, parameter: Tensor) -> None:
         self._has_foreign_gradients |= Within.BACKWARD not in self._within
 
-    def replace_method(self, owner: object, name: str, method: Callable[..., Any]) -> None:
-        """Set `method` as the attribute `name` of the instance `owner`, and undo that when the training ends."""
-        attributes = vars(owner)
+    def _wrap_method(self, optimizer: Optimizer, name: str, wrapper: Callable[..., Any]) -> None:
+        """Have the optimizer's method `name` call `wrapper(optimizer, original, ...)` until the training ends."""
+        original = getattr(optimizer, name)
+
+        @functools.wraps(original)
+        def method(_: Optimizer, *args: Any, **kwargs: Any) -> Any:
+            return wrapper(optimizer, original, *args, **kwargs)
+
+        attributes = vars(optimizer)
         if name in attributes:
             self._progress.at_finish.callback(attributes.__setitem__, name, attributes[name])
         else:
             self._progress.at_finish.callback(attributes.pop, name)
-        attributes[name] = method
+        attributes[name] = types.MethodType(method, optimizer)  # torch's schedulers expect a bound method
 
     def begin_training(self) -> None:
         """Unfreeze the parameters frozen since `prepare`, so that the set-up includes them: they may train later."""
@@ -148,7 +152,13 @@ class Stepping(ABC):
         self._driver.repeat_swallowed_error()
         if samples is not None and not samples >= 0:
             raise OptionsError(f"run.backward(): samples must be 0 or more, not {samples}")
-        self._check_reduction(reduction)
+        if reduction not in ("mean", "sum"):
+            raise OptionsError(f"run.backward(): reduction must be 'mean' or 'sum', not {reduction!r}")
+        if reduction == "sum" and not self.is_lockstep:
+            raise OptionsError(
+                f"run.backward(): reduction='sum' adds the workers' losses, but in mode='{self._mode}' each worker has "
+                "a loss of its own: drop reduction=, or choose allreduce"
+            )
         if loss.numel() != 1 and reduction != "sum" and keywords.get("gradient") is None:
             raise OptionsError(
                 f"run.backward(): the loss has the shape {tuple(loss.shape)}: give a scalar; if the axis comes from "
@@ -176,25 +186,14 @@ class Stepping(ABC):
         if is_first:
             micro_step.weight = batches.weight
         if is_first or (batches.weight and not is_evaluated_again):
-            recorded = self._scale_for_mean(self._unscale(self._follow_terms(loss.detach())), micro_step)
+            recorded = self._read_loss(loss.detach(), micro_step)
             micro_step.loss = recorded if micro_step.loss is None else micro_step.loss + recorded
 
-    def _follow_terms(self, loss: Any) -> Any:
-        """Return the last loss, or one that contains it, with the factors that its terms have got."""
-        return loss
-
-    def _scale_for_mean(self, loss: Any, micro_step: MicroStep) -> Any:
-        """Return the last loss such that the workers' mean, weighted as their micro-steps are, is the loss of all."""
-        return loss
-
-    def _check_reduction(self, reduction: str) -> None:
-        if reduction not in ("mean", "sum"):
-            raise OptionsError(f"run.backward(): reduction must be 'mean' or 'sum', not {reduction!r}")
-        if reduction == "sum" and not self.is_lockstep:
-            raise OptionsError(
-                f"run.backward(): reduction='sum' adds the workers' losses, but in mode='{self._mode}' each worker has "
-                "a loss of its own: drop reduction=, or choose allreduce"
-            )
+    def _read_loss(self, loss: Tensor, micro_step: MicroStep) -> Any:
+        """Return the last loss as the history is to record it, without the factor of a GradScaler."""
+        loss = loss.mean() if loss.dim() else loss
+        scale = self.state.objects.read_loss_scale(loss.device)
+        return loss if scale is None else loss / scale
 
     @abstractmethod
     def _add_gradient(
@@ -232,18 +231,13 @@ class Stepping(ABC):
             progress.final_buffers()
         self._collectives.warnings.check_dropped_step()
 
-    def _unscale(self, loss: Tensor) -> Tensor:
-        loss = loss.mean() if loss.dim() else loss
-        scale = self.state.objects.read_loss_scale(loss.device)
-        return loss if scale is None else loss / scale
-
     # The step.
 
     def _step(self, optimizer: Optimizer, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         driver = self._driver
         if Within.STEP in self._within or driver.is_running or self._progress.is_finished or not driver.is_open:
             return original(*args, **kwargs)
-        if self._progress.is_halted or (driver.allreduce and driver.allreduce.rendezvous.lost):
+        if self._progress.is_halted or driver.has_lost_worker:
             mark_stepped(optimizer)
             self._end_step(optimizer)
             return None
@@ -270,7 +264,7 @@ class Stepping(ABC):
         if optimizer is not None and self.handover.is_training:
             self._driver.roles.optimizers.note_step(optimizer)
             self._collectives.warnings.announce_resume(optimizer)
-        if not (self._driver.allreduce and self._driver.allreduce.rendezvous.lost):
+        if not self._driver.has_lost_worker:
             state.iterators.note_step()
         state.has_stepped |= state.has_pending_gradients and not progress.policy.counts_steps
         state.gradients = Gradients.CLEAN
@@ -291,7 +285,8 @@ class Stepping(ABC):
             if not iterators or iterators[0].is_threaded:
                 state.count_step()
             progress.end_pass_if_over()
-            progress.policy.end_step(has_optimizer=optimizer is not None)
+            if optimizer is not None:
+                progress.policy.end_step()
 
     def _awaits_optimizer(self, micro_step: MicroStep) -> bool:
         """Return whether some trainable parameters still await the step of another optimizer for this batch."""
@@ -307,13 +302,3 @@ class Stepping(ABC):
             return
         if optimizer not in objects and {*nn.ModuleList(objects.modules).parameters()} & {*list_parameters(optimizer)}:
             refuse(UNPREPARED_STEP, kind=type(optimizer).__name__)
-
-
-def wrap_method(optimizer: Optimizer, original: Callable[..., Any], wrapper: Callable[..., Any]) -> types.MethodType:
-    """Return a bound method that calls `wrapper(optimizer, original, ...)`; torch's schedulers expect a method."""
-
-    @functools.wraps(original)
-    def method(_: Optimizer, *args: Any, **kwargs: Any) -> Any:
-        return wrapper(optimizer, original, *args, **kwargs)
-
-    return types.MethodType(method, optimizer)

@@ -19,7 +19,7 @@ from nnlo.loop.rendezvous import FOLLOW
 from nnlo.loop.roles.engine import Activity
 from nnlo.loop.roles.setup import GuidedRoles, LocalRoles, LoopRoles, SendingRoles
 from nnlo.loop.state import Gradients
-from nnlo.loop.stepping.base import Differentiate, Stepping, wrap_method
+from nnlo.loop.stepping.base import Differentiate, Stepping
 from nnlo.torch_compat import mark_stepped
 
 
@@ -99,10 +99,8 @@ class SentStepping(GuidedStepping):
 
     def adopt(self, optimizer: Optimizer) -> None:
         super().adopt(optimizer)
-        loading = wrap_method(optimizer, optimizer.load_state_dict, self._load_absent_state)
-        self.replace_method(optimizer, "load_state_dict", loading)
-        saving = wrap_method(optimizer, optimizer.state_dict, self._save_absent_state)
-        self.replace_method(optimizer, "state_dict", saving)
+        self._wrap_method(optimizer, "load_state_dict", self._load_absent_state)
+        self._wrap_method(optimizer, "state_dict", self._save_absent_state)
 
     def _save_absent_state(self, _: Optimizer, original: Callable[[], Any]) -> Any:
         if self.handover.stage is not Stage.SETUP and not self.state.objects.is_internal:

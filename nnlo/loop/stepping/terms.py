@@ -11,7 +11,6 @@ import math
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
 
 from torch import Tensor
 
@@ -42,13 +41,6 @@ _ZIPPED = (
 )
 
 
-class Counting(NamedTuple):
-    """How a loss counts: `loss` is to be differentiated, and `divisor` is as in `LossBatches`."""
-
-    loss: Tensor
-    divisor: float | None
-
-
 class LoopTerms:
     """Counts the losses of one worker. Call `count` before each backward pass, and `end` after its exchange."""
 
@@ -59,8 +51,10 @@ class LoopTerms:
         self._form: Form | None = None
         self._refusal = ""
 
-    def count(self, loss: Tensor, batches: LossBatches, rendezvous: StepRendezvous, mean: GradientMean) -> Counting:
-        """Read the loss, and compare it with the others' if need be."""
+    def count(
+        self, loss: Tensor, batches: LossBatches, rendezvous: StepRendezvous, mean: GradientMean
+    ) -> tuple[Tensor, float | None]:
+        """Compare the loss with the others' if need be. Return the loss to differentiate, and `LossBatches.divisor`."""
         has_gathered = self._collectives.state.has_gathered
         form = self._form = read_form(loss, batches.samples if batches.weight else 0, has_gathered)
         is_zipped = batches.is_zipped and not self._collectives.progress.warnings.has_gathered_outputs
@@ -74,9 +68,9 @@ class LoopTerms:
         if _is_simple(form, own) and not is_zipped and math.isnan(own.witness):
             rendezvous.join_terms = partial(compare, is_late=True)
             by_samples = None if has_gathered else math.nan  # which saves a collective; see `GradientMean.foresee`
-            return Counting(loss, 0.0 if own.is_blank else next(iter(own.divisors), by_samples))
+            return loss, 0.0 if own.is_blank else next(iter(own.divisors), by_samples)
         weigh, divisor = self._collectives.driver.ask(partial(rendezvous.attempt, compare)) or (None, None)
-        return Counting(weigh(loss, form) if weigh and not own.is_blank else loss, divisor)
+        return weigh(loss, form) if weigh and not own.is_blank else loss, divisor
 
     def end(self, rendezvous: StepRendezvous) -> None:
         """Take the hooks off a graph that the script may have kept. Raises any refusal, on all workers."""
