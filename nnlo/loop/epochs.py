@@ -238,7 +238,7 @@ class EpochLoop(CountedLoop):
             return
         passes = self._state.passes
         if not any(other.is_active and not other.is_threaded for other in passes.current):
-            if passes.has_other_steps and self._progress.warnings.has_checkpoints:  # one may be a regularisation
+            if passes.has_other_steps and self._state.has_checkpoints:  # one may be a regularisation
                 self._progress.warnings.warn(
                     "a checkpoint waits for the end of the epoch, also on a preemption, since the steps do not take "
                     "their batches from a pass over a prepared loader: run.steps() saves after any step"
@@ -348,7 +348,7 @@ class StepLoop(CountedLoop):
             state.generators.hold(STEPS)
             self._earlier_micro_steps = progress.micro_steps
             self._open_step = state.step
-            if progress.warnings.has_checkpoints:
+            if state.has_checkpoints:
                 progress.watch.begin_step()
             yield state.step - state.first_step
             self._open_step = None

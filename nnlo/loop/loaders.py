@@ -474,7 +474,7 @@ class Fetcher:
                 iterator.source.awaits_loss |= not iterator.evaluates
                 if iterator.use is Use.READING and iterator.shard.ends_within(iterator.queue.fetched):
                     iterator.source.count_whole_pass(iterator.seeds)
-                if self._warnings.has_checkpoints and self._begins_step(iterator):
+                if self._state.has_checkpoints and self._begins_step(iterator):
                     self._progress.watch.begin_step()
                 return [batch]
             self._end(iterator)
@@ -529,7 +529,7 @@ class Fetcher:
         passes = self._state.passes
         begins_step = is_next and not skips and iterator.is_trained and iterator.source.key in passes.keys
         if begins_step and not progress.is_halted and passes.has_more:
-            if self._warnings.has_checkpoints and not progress.policy.can_resume:
+            if self._state.has_checkpoints and not progress.policy.can_resume:
                 self._warnings.warn_of_waiting_checkpoint()
             progress.pause_if_wanted()
 
@@ -591,7 +591,7 @@ class Fetcher:
             self._state.passes.note_loss(list(batches.new))
         self._iterators.take(batches)
         for iterator in fresh:
-            if iterator.shard.worker.world_size > 1 or self._warnings.has_checkpoints:
+            if iterator.shard.worker.world_size > 1 or self._state.has_checkpoints:
                 self._progress.comparison.note_pass(iterator)
         self._has_trained = True
         for iterator in () if self._progress.is_halted else new:

@@ -297,7 +297,7 @@ class Progress:
         """Keep the state after the last step of a pass for an exit, or go back to that state in a resumed script."""
         state = self.state
         passes = state.passes
-        if not (self.warnings.has_checkpoints and self._handover.is_training) or self.policy.counts_steps:
+        if not (self.state.has_checkpoints and self._handover.is_training) or self.policy.counts_steps:
             return
         self.watch.begin_step()
         if passes.resumes_after_pass and passes.to_skip:
@@ -448,7 +448,7 @@ class Progress:
             self.warnings.warn(f"worker {calls.index(FINISH)} has left its loop, so training ends", everywhere=True)
         exit_code = max((answer.exit_code for answer in answers), key=abs)
         is_exit = any(answer.value["is_exiting"] for answer in answers)
-        if is_exit and self.warnings.has_checkpoints:
+        if is_exit and self.state.has_checkpoints:
             is_resumable = self._save_at_exit([answer.value for answer in answers], exit_code)
             if not self._handover.is_training:  # a callback has stopped it at that checkpoint
                 return
@@ -532,7 +532,7 @@ class Progress:
             self.start(None)
         objects.load_late_objects()
         objects.end_restoring()
-        if self.is_exiting and self._handover.is_training and self.warnings.has_checkpoints:
+        if self.is_exiting and self._handover.is_training and self.state.has_checkpoints:
             policy = self.phase_policy or self.policy
             self._exit_place = ExitPlace.NEXT_EPOCH if self._handover.is_over else policy.find_exit_place()
         if self._handover.stage is not Stage.DONE:

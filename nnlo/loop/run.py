@@ -222,7 +222,7 @@ class Run:
         self._options = options
         self._keywords = keywords
         splits_batches = options.get("split_batches", False)
-        state = self._state = LoopState(generators=Generators(follows_parts=splits_batches))
+        state = self._state = LoopState("checkpoint" in options, generators=Generators(follows_parts=splits_batches))
         backend = process_group if isinstance(process_group, str) else None
         timeout = build_options(FaultToleranceArguments, options).stall_timeout
         group = GroupOptions(backend, timeout, choose_start_timeout(options)) if process_group else None
@@ -230,7 +230,7 @@ class Run:
         if driver.group is not None and len(driver.group.peers) > 1:
             driver.ask(partial(share_random_states, driver.group.transport, driver.device, splits_batches))
         stepping = _choose_stepping(algo.algorithm, splits_batches)
-        warnings = BatchWarnings(driver, state, "checkpoint" in options)
+        warnings = BatchWarnings(driver, state)
         rendezvous = Rendezvous(driver, state, warnings, stepping.is_lockstep)
         seeding = Seeding(options.get("seed"), driver.stream, state)
         self._driver = driver

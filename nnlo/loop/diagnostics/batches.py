@@ -15,18 +15,14 @@ class BatchWarnings:
     """Watches the script's fetches, backward passes and collective calls, and warns of misused loaders.
 
     Attributes:
-        has_checkpoints: Whether the run saves checkpoints, which depend on the position in each loader.
         has_read: Whether this worker has read a loader to its end since the last collective call, without training.
-        has_gathered_outputs: Whether a gather has joined rows with gradients since the last loss.
     """
 
-    def __init__(self, driver: RoleDriver, state: LoopState, has_checkpoints: bool) -> None:
+    def __init__(self, driver: RoleDriver, state: LoopState) -> None:
         self._driver = driver
         self._iterators = state.iterators
-        self.has_checkpoints = has_checkpoints
         self._given: set[str] = set()  # the warnings that have been logged
         self.has_read = False
-        self.has_gathered_outputs = False
 
     def warn(self, text: str, everywhere: bool = False) -> None:
         """Log a warning once. Only the first worker logs it, since all workers run the same script.
@@ -68,18 +64,10 @@ class BatchWarnings:
                 "the batch size, or start fewer ranks"
             )
 
-    def check_loss(self, batches: LossBatches, has_weight: bool) -> None:
-        """Warn if a loss mixes unequally sharded loaders.
-
-        `has_weight` says whether the script has passed `samples` or `batch` to `Run.backward`.
-        """
-        # A loss of gathered outputs is the same on all workers, so their weights do not matter.
-        is_global = self.has_gathered_outputs
-        self.has_gathered_outputs = False
+    def check_loss(self, batches: LossBatches) -> None:
+        """Warn if a loss that counts by the first loader's samples mixes unequally sharded loaders."""
         shares = [batch.share for batch in batches.new.values()]
-        if not (has_weight or is_global or batches.reads_terms) and any(
-            abs(share - shares[0]) > 1e-9 for share in shares
-        ):
+        if any(abs(share - shares[0]) > 1e-9 for share in shares):
             self.warn(
                 "the batches of two loaders are sharded unequally among the workers, and the loss is weighted by the "
                 "first loader's batch: give each loss its own run.backward(loss, batch=batch)",

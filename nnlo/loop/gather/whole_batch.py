@@ -187,8 +187,7 @@ class BatchGatherer:
         joined = join_with_gradients(parts, own, self._make_backflow(peers, parts[0].counts[parts[0].worker]))
         # A reentrant checkpoint gathers without gradients now, and with them in the backward pass.
         if is_in_autograd_function() or any(tensor.requires_grad for tensor in joined):
-            self._state.has_gathered = True
-            self._collectives.progress.warnings.has_gathered_outputs = True
+            self._state.has_gathered = self._state.has_gathered_outputs = True
         if keeps_padding:
             joined = [part.insert_padding(rows) for part, rows in zip(parts, joined, strict=True)]
         for number in range(len(parts) - joining.columns) if self._is_interleaved else ():

@@ -179,7 +179,10 @@ class Stepping(ABC):
             self._drop_step()
             return
         has_weight = samples is not None or batch is not None or batches.is_summed
-        self._progress.warnings.check_loss(batches, has_weight)
+        # A loss of gathered outputs is the same on all workers, so their weights do not matter.
+        if not (has_weight or batches.reads_terms or self.state.has_gathered_outputs):
+            self._progress.warnings.check_loss(batches)
+        self.state.has_gathered_outputs = False
         self.state.iterators.unjoined = None
         self._has_foreign_gradients = False
         is_first = micro_step.loss is None

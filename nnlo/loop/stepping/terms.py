@@ -57,7 +57,7 @@ class LoopTerms:
         """Compare the loss with the others' if need be. Return the loss to differentiate, and `LossBatches.divisor`."""
         has_gathered = self._collectives.state.has_gathered
         form = self._form = read_form(loss, batches.samples if batches.weight else 0, has_gathered)
-        is_zipped = batches.is_zipped and not self._collectives.progress.warnings.has_gathered_outputs
+        is_zipped = batches.is_zipped and not self._collectives.state.has_gathered_outputs
         for term in form.pieces if is_zipped else ():  # another loader's parts may be equal where these are not
             term.is_count = True
         if not (mean.adds_on_device and not loss.is_cpu):
