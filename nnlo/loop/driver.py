@@ -53,14 +53,6 @@ class RoleDriver:
 
     Every rank creates a driver. The constructor returns once all ranks have their devices.
 
-    Args:
-        world: All ranks of the job.
-        topology: The role of each rank.
-        devices: The options that choose the ranks' devices.
-        objects: The models, optimizers and other objects that the script prepares.
-        build_manager: Builds the `MPIManager`, given the length of the training and its seeds.
-        process_group: The default group of torch.distributed to start, if any.
-
     Attributes:
         handover: The state that the script and its paused worker share.
         device: The device of this rank's worker; the CPU on a server.
@@ -71,8 +63,6 @@ class RoleDriver:
         is_running: Whether a role's coroutine is executing, so that the caller is nnlo or a callback, not the script.
         resumes: The number of calls of `resume` so far.
         roles: The custom loop's replacements for parts of the roles; set when training starts.
-        history: The history, once training is done.
-        files: The output files, if there are any.
         last_checks: Checks that run just before `at_end`, while the history still accepts warnings.
         at_end: Clean-ups that run when training ends, also by an error.
         at_close: Clean-ups that run once the workers can no longer communicate.

@@ -30,9 +30,7 @@ class Answer(NamedTuple):
     """One worker's contribution to a collective call.
 
     Attributes:
-        peer: The worker's peer id.
         call: What its script is doing, in words. Workers compare this to detect mismatched calls.
-        value: The payload of the call.
         loader: The `name_loader` of the loader of its current batch; 0 without a batch.
         samples: The size of that batch: 0 for a padding (dummy) batch, and 1 without a batch.
         is_resumable: Whether its script could resume from a checkpoint that is saved now.

@@ -64,7 +64,6 @@ class Report:
     Attributes:
         is_resumable: Whether all scripts could resume from a checkpoint that is saved now.
         logs: What this worker has logged in the epoch that ends here; None if none ends.
-        stops: Whether training ends.
         is_complete: Whether the training has run all epochs or steps that were asked for.
         is_remainder: Whether the epoch is what `Run.steps` has left after its last validation.
         saves: Whether a checkpoint is due whatever its interval.
@@ -90,11 +89,9 @@ class Handover:
     """The state that the script and its worker's coroutine share, as they take turns on one thread.
 
     Attributes:
-        stage: Where the role has paused.
         micro_step: The work on the current batch, which the role takes when it is resumed. With None, the role idles.
         has_stepped: Whether the script has applied gradients since rank 0 was last told, in `allreduce`.
         report: The report for rank 0, which the role takes when it is resumed at a sync point.
-        checkpoint: Whether a checkpoint is wanted or being saved.
         is_over: Whether the option `rounds` has ended the training, so that only the end of the epoch is left.
         answer: The result of the last request.
     """

@@ -48,14 +48,8 @@ def build_loop_manager(
 ) -> MPIManager:
     """Build the `MPIManager` for a custom loop. Call this once, when the loop's training starts.
 
-    Args:
-        world: The ranks of the job.
-        options: The options that the script has given to `nnlo.init`.
-        keywords: Further arguments of `MPIManager`.
-        stepping: What a step does in the run's mode. Its `state` has the prepared objects.
-        first: The loop's first training loader; None if it has prepared none.
-        length: How long the loop trains.
-        seeds: The seeds that the run has been using since `nnlo.init`.
+    `options` are those of `nnlo.init`, and `keywords` are further arguments of `MPIManager`. `first` is the loop's
+    first training loader, if it has prepared one.
 
     Raises:
         OptionsError: If the mode cannot train the prepared objects.

@@ -29,9 +29,6 @@ _REPLACED_METHODS = ("step", "state_dict", "load_state_dict")
 class LoopOptimizer(FlatOptimizer):
     """Presents the script's optimizers to an algorithm as a `FlatOptimizer`. The loop saves and schedules them.
 
-    Args:
-        optimizers: The script's optimizers.
-
     Attributes:
         take_step: Applies a flat gradient to flat weights, both of shape (n,); None if the script steps by itself.
     """
@@ -188,9 +185,7 @@ def _copy_with_twins(value: Any, twins: dict[int, Any]) -> Any:
 class GroupSettings:
     """Packs the hyperparameters in `param_groups` into a list of floats, which is sent along with each update.
 
-    Attributes:
-        size: The length of the list.
-        largest_rate: The largest learning rate of any group, before any scheduler.
+    `size` is the length of that list, and `largest_rate` the largest learning rate of a group before any scheduler.
     """
 
     def __init__(self, optimizer: Optimizer) -> None:

@@ -131,10 +131,7 @@ class EpochPolicy(ABC):
 class Progress:
     """Tracks the script's position in the training, and advances the worker's coroutine to match it.
 
-    Args:
-        rendezvous: Runs the workers' collective calls.
-        seeding: The run's seeds.
-        make_policy: Builds the policy for training outside `Run.epochs` and `Run.steps`.
+    `make_policy` builds the policy for training outside `Run.epochs` and `Run.steps`.
 
     Attributes:
         policy: The policy of the loop that the script is in.

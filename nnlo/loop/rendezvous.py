@@ -118,11 +118,7 @@ class Rendezvous:
     ) -> list[Answer]:
         """Wait until all workers have paused their training, then all-gather their calls and values.
 
-        Args:
-            call: What the script is doing, in words. Workers compare this to detect mismatched calls.
-            value: The payload of the call.
-            is_resumable: Whether the script could resume from a checkpoint that is saved now.
-            iterator: The iterator of the script's current batch.
+        The arguments are as in `Answer`, and `iterator` is that of the script's current batch.
 
         Returns:
             The answers of all workers. The list is empty if the call concerns a training that has ended meanwhile, or

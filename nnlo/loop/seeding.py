@@ -37,10 +37,7 @@ async def share_random_states(workers: Transport, device: torch.device, splits_b
 class Seeding:
     """Chooses the run's seeds, and starts and ends this worker's own random stream.
 
-    Args:
-        option: The option `seed`, if it was given.
-        stream: The number of this worker's random stream.
-        state: Holds the generators and the models. A model that was trained before gets other random numbers.
+    `option` is the option `seed`, if it was given. A model that was trained before gets other random numbers.
     """
 
     def __init__(self, option: int | None, stream: int, state: LoopState) -> None:

@@ -33,16 +33,11 @@ class LoopState:
     """The state of a custom loop on one worker.
 
     Attributes:
-        objects: The prepared models, optimizers and other objects.
-        iterators: The prepared loaders and their iterators.
-        passes: The passes over them within this epoch.
         values: See `Run.state`.
-        generators: The RNG states of the script and of the worker.
         contents: A fingerprint of the first loader's dataset when the run began.
         logs: The values of `Run.log` in this epoch.
         scores: Where the script has validated in this epoch, and with which weights.
         recent_logs: With `log_every`, the values logged for training batches since the last update.
-        epoch: The current epoch, from 0.
         step: See `Run.step`.
         has_stepped: Whether there has been a step that `step` does not count yet.
         phase: The number of the current phase, from 0: a call of `Run.epochs` or `Run.steps`, or training outside them.

@@ -51,12 +51,10 @@ _WAY = (
 
 
 class _Piece(NamedTuple):
-    """The samples of one loader within the script's batch.
+    """The samples of one loader within the script's batch, which `value` holds.
 
     Attributes:
-        value: What holds them.
         fetched: The batch that they are from; None if that is not known.
-        samples: Their number.
         rows: The length of the first axis of `value`, which is a multiple of `samples`.
         collated: The micro-batches that the loader's `collate_fn` has made of them, if `value` is unchanged.
         has_two_forms: Whether they may also be the rows of `value`.
@@ -100,12 +98,9 @@ class BatchCutter:
         self._prefers_rows = False
 
     def cut(self, batch: Any, reading: LoaderIterator | None, prefers_rows: bool) -> CutBatch:
-        """Cut `batch`, or raise OptionsError.
+        """Cut `batch`, or raise OptionsError. `reading` has yielded the script's latest batch.
 
-        Args:
-            batch: What the script has given.
-            reading: What has yielded the script's latest batch.
-            prefers_rows: Whether to cut a batch with a row for each sample although its micro-batches were collated.
+        With `prefers_rows`, a batch with a row for each sample is cut although its micro-batches were collated.
         """
         self._prefers_rows = prefers_rows
         self._stacks = reading is not None and reading.source.stacks

@@ -59,11 +59,8 @@ class LoaderIterator:
     """The state of one pass over a prepared loader, that is, of one `iter(loader)`.
 
     Attributes:
-        source: The loader.
         epoch: The epoch of `Run.epochs` in which the script has asked for the iterator; None outside `Run.epochs`.
         shard: This worker's batches, from the first fetch on.
-        seeds: The seeds of the batch order and of the dataset's random numbers.
-        queue: The batches that the script has fetched.
         is_threaded: Whether another thread than the script's fetches.
         evaluates: Whether the pass has begun without gradients, or on a loader that is not known to be trained on.
         earlier_reads: The previews and evaluations of the same loader before this pass in its epoch.

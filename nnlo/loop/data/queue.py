@@ -34,7 +34,6 @@ class FetchedBatch:
     """The metadata of a batch that the script has fetched. It does not keep the batch's tensors alive.
 
     Attributes:
-        queue: The queue that the batch was appended to.
         index: The number of the batch among this worker's batches of the pass, from 0.
         samples: The size of the batch; 0 for a padding (dummy) batch.
         share: The size relative to the mean of all workers in the same step.
@@ -83,7 +82,6 @@ class BatchQueue:
 
     Attributes:
         waiting: The batches that are neither taken nor skipped.
-        taken: The batch that was taken last.
         fetched: The number of batches that were fetched, also before a resume.
         samples: The samples that this process has fetched.
         largest: The samples of the largest batch.

@@ -202,7 +202,6 @@ class BatchReader:
     Args:
         loader: The copy of the user's loader whose sampler is `feed`.
         feed: Passes the keys to `loader`; with persistent processes, all passes share both.
-        original: The user's loader.
         info: What `get_worker_info` tells the dataset for the first batch.
         isolates: Whether each batch gets its own RNG seed also when it is read in this process.
         collates_whole: Whether to read the whole global batch even if the plan has only some of its rows.

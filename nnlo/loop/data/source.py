@@ -57,9 +57,7 @@ class ShardingOptions:
         worker: This worker's initial rank, which selects its partition and stays the same when others are lost.
         graph_batches: In a gossip mode, the number of batches between two exchanges; else 0.
         splitter: Cuts each global batch into the workers' slices, with `split_batches`; else None.
-        micro_batch: The option `micro_batch`.
-        collates_whole: The option `collate_whole`.
-        has_collation: Whether that applies to any prepared loader, as user code makes its batches.
+        has_collation: Whether `collate_whole` applies to any prepared loader, as user code makes its batches.
     """
 
     split: DataSplit | None
@@ -76,7 +74,6 @@ class PassSeeds:
     """The seeds that determine the batch order of one pass over a loader, and the dataset's random numbers.
 
     Attributes:
-        seed: The seed of the run.
         number: The number of the pass. Only training on a pass gives the next pass another number.
         evaluated: For an evaluation, the whole passes and the batches that earlier evaluations with the same number
             have read; else None.
@@ -98,21 +95,17 @@ class LoaderSource:
     """nnlo's state for one prepared DataLoader, from which it opens this worker's shard of each pass.
 
     Args:
-        loader: The user's loader.
         key: Names the loader alike on all workers, and in checkpoints.
         trains: Whether the loop trains on the loader; None until that is known.
         prefetch_depth: How many batches the loop fetches before it needs them; None until that is known.
-        options: How the workers share the batches.
         is_like_torchrun: Whether the script may count on the batches that it would get under torchrun.
 
     Attributes:
         passes: The number of the next pass.
         joins: The number of calls of `nnlo.evaluate` and `nnlo.predict` that have got the loader.
-        groups: Detects whether the loop fetches its batches in groups.
         stacks: Whether torch's `default_collate` makes the batches.
         is_zipped: Whether a pass has begun together with a pass over a training loader, and so is sharded alike.
         least_part: The smallest slice into which a last step's batches are cut; infinite with `drop_last`.
-        last_batch: The batch that was fetched last.
         spans_epochs: Whether the loop has carried a pass from one epoch into the next; None until that is known.
         caches: The dataset's lists and arrays that have changed within a pass, and so may differ between workers.
         generator: Keeps the loader's generator alike on all workers; None if the order follows the run's seed.
@@ -359,11 +352,8 @@ class LoaderSource:
     def open_shard(self, seeds: PassSeeds, info: WorkerInfo, dtype: torch.dtype, may_seed: bool) -> Shard:
         """Open and return this worker's shard of a new pass over the loader.
 
-        Args:
-            seeds: The seeds of the batch order.
-            info: The worker, and where the pass begins in the training.
-            dtype: The model's dtype, to which the first training loader casts NumPy floats.
-            may_seed: False on the thread of a prefetcher, which shares the global generators with the training.
+        The first training loader casts NumPy floats to `dtype`, the model's. `may_seed` is False on the thread of a
+        prefetcher, which shares the global generators with the training.
         """
         worker = WorkerRank(info.id, info.num_workers)
         splitter = self.splitter

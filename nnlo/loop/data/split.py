@@ -42,7 +42,6 @@ class Splitter:
     Attributes:
         ready_size: The option `batch`: the global (effective) batch size, where no loader's `batch_size` states it.
         schedule: The workers' relative shares of a batch.
-        collates_whole: The option `collate_whole`.
         fixed_size: The size of micro-batches, if each worker gets whole ones; else None.
         has_fixed_reading: The option `fixed_micro_batches`. Without it, only BatchNorm leads to a `fixed_size`.
     """
@@ -341,9 +340,7 @@ class SliceCollator:
 class CollatingShard(RowsShard):
     """Reads all samples of a stream, and collates only this worker's.
 
-    Args:
-        open_parts: Given this worker's rank, opens the unsharded pass, with a `SliceCollator`.
-        arguments: The other arguments of `RowsShard`.
+    Given this worker's rank, `open_parts` opens the unsharded pass with a `SliceCollator`.
     """
 
     cuts_rows = False

@@ -43,7 +43,6 @@ class SelfSharding:
     """What is known about whether a loader's dataset or sampler shards itself across the workers.
 
     Attributes:
-        kind: Who shards the batches.
         first_batches: Compares the workers' first batches, if there is a process group.
         must_repeat: Whether differing first batches count as sharding only if a second read repeats them. If the script
             knows of no process group, the stream may merely be unseeded.

@@ -175,8 +175,6 @@ def _check_schedulers(state: LoopState, length: Length, batches: int, workers: i
     with more steps than there are batches is known to be wrong. Other schedules are judged by the steps they took.
 
     Args:
-        state: Holds the prepared schedulers.
-        length: The length of the training.
         batches: A worker's batches in a pass over the first loader; 0 if they are not known.
         workers: The number of workers that take the batches in turn.
         is_paced: False if the steps of a worker depend on its speed.

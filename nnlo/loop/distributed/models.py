@@ -104,9 +104,7 @@ class DistributedModels:
     async def share_evaluation(self, transport: Transport, numbers: Sequence[int]) -> bool:
         """If only some workers want to evaluate a DDP or FSDP model, have the others run that forward pass too.
 
-        Args:
-            transport: The communicator of the workers, all of which call this.
-            numbers: The number of the root that each worker wants to evaluate; 0 for any other call.
+        All workers call this. `numbers` has the number of the root that each wants to evaluate; 0 for any other call.
 
         Returns:
             Whether this worker has followed the evaluation, and has to make its own call again.

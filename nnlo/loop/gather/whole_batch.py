@@ -43,7 +43,6 @@ class Exchanged(NamedTuple):
         parts: For each of these tensors, the slices of all workers; empty if the worker is alone.
         samples: The size of each worker's batch.
         joining: What has packed the tensors.
-        peers: The id of each worker.
     """
 
     own: list[Tensor]

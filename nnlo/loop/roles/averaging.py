@@ -41,14 +41,11 @@ class GradientMean(Exchange):
     The end of a round has nothing left to combine or to reject: the script has stepped by then.
 
     Args:
-        rendezvous: Begins each collective of the workers.
-        bucket_group: The workers' group for the buckets.
         link: Runs the all-reduces of gradients on a GPU; None if they are on the CPU and use the transport.
         codec: Averages with the job's codec, if it has one.
         bucket_bytes: The size of the buckets that are sent during the backward pass; 0 for no overlap.
 
     Attributes:
-        parameters: The parameters whose gradients are averaged.
         is_needed: Whether averaging changes anything: there are several workers, or a codec.
         total_weight: The sum of the weights of the workers' losses, as of the last `weigh` or `begin`.
         recorded_weight: The weight of this worker's loss in the history, which these calls tell the others.

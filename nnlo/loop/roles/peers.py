@@ -172,8 +172,6 @@ class AllreduceWorker(LoopCollectiveWorker):
     call instead, so rank 0 learns of that round, and of a signal in it, one micro-step later.
 
     Attributes:
-        rendezvous: Begins each collective call of the script.
-        mean: Averages the script's gradients.
         rewind: With `split_batches`, takes the script back to its last optimizer step after a worker is lost.
         schedule: With `split_batches`, the workers' shares of each batch.
         shard_drafts: The shards that the workers have written for the last checkpoint.

@@ -117,11 +117,7 @@ class LoopStepRecorder(StepRecorder):
 
 
 class MicroStepRecorder(LoopStepRecorder):
-    """Counts optimizer steps in `allreduce`, where with gradient accumulation only some batches end in a step.
-
-    Attributes:
-        steps: The number of the script's optimizer steps so far.
-    """
+    """Counts optimizer steps in `allreduce`, where with gradient accumulation only some batches end in a step."""
 
     steps = 0
 
@@ -262,11 +258,8 @@ class ScriptLinks:
     """The objects through which the coordinator on rank 0 follows the workers' scripts.
 
     Attributes:
-        announcer: Announces sync points to the scripts, and collects their reports.
         dispatcher: Hands out batches on demand; None in a synchronous mode.
         heartbeats: Hears from the scripts that validate between two steps, or evaluate a closure.
-        sync_points: When to announce a sync point.
-        clock: Converts counts of samples to epochs.
         monitored: The metric names that callbacks and options follow.
         scores: Those of the script in this process, through which the callbacks get the validated weights.
         arrived: The samples of each worker that have arrived since the last sync point.

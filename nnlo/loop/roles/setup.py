@@ -82,10 +82,6 @@ class LoopRoles(TrainingKind):
     Each `Stepping` has a subclass, which chooses the classes.
 
     Args:
-        handover: The state that the script and its paused worker share.
-        state: The script's state.
-        optimizers: Its optimizers.
-        length: The epochs or steps that it has asked for.
         has_dataset: Whether the job's data stand for the first loader; otherwise they are a placeholder.
         logs_steps: Whether the run has `log_every`.
 

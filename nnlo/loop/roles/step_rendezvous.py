@@ -126,13 +126,7 @@ class PostponedEnd:
 class StepRendezvous:
     """Begins each collective call of the script with a `Meeting`, in which the workers compare their calls.
 
-    Args:
-        transport: The group of workers.
-        engine: This worker's engine.
-        watchdog: This worker's watchdog.
-        record_size: The most numbers that `meet` is given.
-        distributed: The DDP and FSDP models. With any, no micro-step can be aborted.
-        norm_names: Names the synchronised BatchNorm layers.
+    `meet` is given at most `record_size` numbers. With any DDP or FSDP model, no micro-step can be aborted.
 
     Attributes:
         loader: The `name_loader` of the loader of the script's current batch; 0 without a batch.

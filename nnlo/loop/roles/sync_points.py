@@ -64,13 +64,8 @@ def _count_notice_bytes(centre: Layout | None) -> int:
 class Announcer:
     """On rank 0, announces to the workers that all have paused training (a sync point), and collects their reports.
 
-    Args:
-        transport: The group of all ranks.
-        workers: The peer ids of the workers in it.
-        centre: The layout of the centre weights; None if all workers have the same weights anyway.
-
-    Attributes:
-        channels: The channel to each worker that is not lost.
+    `workers` are peer ids, and `channels` lead to those that are not lost. `centre` is the layout of the centre
+    weights; None if all workers have the same weights anyway.
     """
 
     def __init__(self, transport: Transport, workers: Sequence[int], centre: Layout | None) -> None:
@@ -112,16 +107,10 @@ class Announcer:
 
 
 class Follower:
-    """On a worker, receives rank 0's announcements that all have paused, runs the script, and sends its report.
+    """On a worker, receives rank 0's announcements that all have paused, runs the script, and sends its report."""
 
-    Attributes:
-        engine: The worker's engine, once it is built.
-        channel: The channel to rank 0.
-        heartbeats: What the engine sends during a long step, or a validation between two steps.
-    """
-
-    engine: LoopEngine
-    heartbeats: HeartbeatSender
+    engine: LoopEngine  # once it is built
+    heartbeats: HeartbeatSender  # what the engine sends during a long step, or a validation between two steps
 
     def __init__(
         self,
