@@ -223,19 +223,16 @@ class SearchConfig:
     def _parse_objective(self, text: str, flag: str) -> FigureOfMerit:
         """One objective. Raises OptionsError if trials cannot be compared by it."""
         of_model = self.source.figure_of_merit
-        is_given = self._options.keys() & {"figure_of_merit", "objectives"}
         measured = self._metric_names(self._build_measuring_algo())
         costs = self._find_costs(measured)
         measured += costs
         objective = FigureOfMerit.of(text, measured, flag, costs)
         if find_metric_name(objective.name, [*measured, *RESOURCES]) or not self._may_measure_more():
             objective.check(measured)
-        if self._has_manual_step() and objective.name.endswith("loss"):
+        is_other_loss = of_model and objective.name.endswith("loss") and objective.name != of_model.partition(",")[0]
+        if is_other_loss and self._has_manual_step():
             problem = f"{objective.name} says little of networks that train against each other"
-            if of_model and objective.name != of_model.partition(",")[0]:
-                raise OptionsError(f"{flag} {problem}: drop it, to search by {of_model}")
-            if not (is_given or of_model) and launched_rank() == 0:
-                LOG.warning("%s: for a GAN, name a metric of its samples with --figure-of-merit", problem)
+            raise OptionsError(f"{flag} {problem}: drop it, to search by {of_model}")
         return objective
 
     def _build_measuring_algo(self) -> Algo:
@@ -487,11 +484,6 @@ class SearchConfig:
 
     def build_plan(self, space: Space, verbose: bool = True) -> SearchPlan:
         """Describe the search over `space`. Raises OptionsError."""
-        if self.rank == 0:
-            checks = SpaceChecks(self.trial_options)
-            checks.warn_of_ambiguous_names()
-            checks.warn_of_model_only_names()
-            checks.warn_of_hidden_settings()
         has_journal = self.rank == 0 and self.folder is not None
         files = None if self.folder is None else self._build_files(self.folder)
         if files and has_journal and (start := self._options.get("weights")):

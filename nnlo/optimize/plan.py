@@ -250,12 +250,6 @@ class SearchPlan:
                 for trial in resumed.trials
             ]
             newly_ended = search.go_on(list(map(self._mark_if_stalled, trials)), resumed.busy_intervals)
-            if trials and resumed.settings.get(VERSION) != __version__:
-                LOG.warning(
-                    "%s was begun by another version of nnlo: its trials are kept, but their scores may not compare "
-                    "with those of new trials",
-                    resumed.path,
-                )
         if newly_ended:
             report_status(has_saved=True)  # for a supervisor, this is progress too
         if self.restore:

@@ -9,7 +9,7 @@ import pytest
 
 import nnlo
 from nnlo.optimize.journal import read_trial_journal
-from tests.released.trainings import FORMAT1, warns_once_of_another_version
+from tests.released.trainings import FORMAT1, gives_no_warning
 
 pytestmark = pytest.mark.usefixtures("inputs")
 
@@ -26,7 +26,7 @@ def test_search_keeps_its_trial_and_runs_one_more(release):
         return drawn[-1]
 
     options = {"hyper_opt": "random", "seed": 7, "checkpoint": "stored", "opt_restore": True, "verbose": False}
-    with patch("nnlo.optimize.files.draw", return_value=[]), warns_once_of_another_version():
+    with patch("nnlo.optimize.files.draw", return_value=[]), gives_no_warning():
         result = nnlo.search(draw, {"x": (0.0, 1.0)}, trials=2, **options)
     assert [row["value"] for row in result.trials] == [stored.figure, *drawn]
     assert len(drawn) == 1

@@ -5,7 +5,7 @@ import pytest
 
 from nnlo.errors import Preempted
 from tests.released import v0_8_0, v0_9_0, v0_10_0
-from tests.released.trainings import assert_close, read_released, unpack, unpack_run, warns_once_of_another_version
+from tests.released.trainings import assert_close, gives_no_warning, read_released, unpack, unpack_run
 from tests.support.loops import warnings_of_nnlo
 
 pytestmark = pytest.mark.usefixtures("inputs")
@@ -96,5 +96,5 @@ def test_search_resumes_to_the_trials_of_the_releases_unbroken_search(name, stat
         pytest.importorskip("optuna")
     expected = unpack_run(v0_10_0.FOLDER, "searches", name)
     assert set(v0_9_0.read_statuses()) >= statuses
-    with warns_once_of_another_version():
+    with gives_no_warning():
         assert_close(v0_10_0.search(name), expected)

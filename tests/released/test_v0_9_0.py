@@ -9,11 +9,11 @@ from nnlo.errors import Preempted
 from tests.released import commands, v0_3_0, v0_7_0, v0_8_0, v0_9_0
 from tests.released.trainings import (
     assert_close,
+    gives_no_warning,
     needs_mpich,
     read_released,
     unpack,
     unpack_run,
-    warns_once_of_another_version,
 )
 from tests.released.v0_1_0_second import read_arrays
 from tests.support.loops import warnings_of_nnlo
@@ -78,7 +78,7 @@ def test_search_keeps_its_first_trial_and_trains_the_others_as_the_release_did(n
     """New trials are validated in other batches, which changes a summed loss, but neither their weights nor ranks."""
     expected = unpack_run(v0_9_0.FOLDER, "searches", name)
     assert v0_9_0.read_statuses() == ["done", "running"]
-    with warns_once_of_another_version():
+    with gives_no_warning():
         result = v0_9_0.search(name)
     values, expected_values = result.pop("value"), expected.pop("value")
     assert values[0] == expected_values[0]

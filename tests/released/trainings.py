@@ -175,12 +175,11 @@ def assert_close(result, expected):
 
 
 @contextmanager
-def warns_once_of_another_version():
-    """A search that a release has begun says that its scores may not compare, and gives no other warning."""
+def gives_no_warning():
+    """A search that a release has begun goes on without a warning."""
     with warnings_of_nnlo() as warnings:
         yield
-    (warning,) = warnings
-    assert "begun by another version" in warning
+    assert not warnings
 
 
 def read_adam_steps():

@@ -1,8 +1,8 @@
 """Finds what each name of a search space sets: a parameter of the model, an option, or an argument of a function.
 
 If the model takes `epochs`, `rounds`, `batch` or `seed`, and the space has values that the option cannot take, the name
-goes to the model alone, with a warning. If a `build` with `**kwargs` raises `KeyError` for a searched option, it is
-called again with that value, which still sets the option too.
+goes to the model alone. If a `build` with `**kwargs` raises `KeyError` for a searched option, it is called again with
+that value, which still sets the option too.
 """
 
 from __future__ import annotations

@@ -54,7 +54,7 @@ class TrialOptions:
     def list_kept_options(self) -> dict[str, str]:
         """The searched parameters of the model that also set an option of the training, each with that option."""
         kept = self.names.find_kept_options()
-        return {name: option for name, option in kept.items() if not self.find_refusal(name, option)}
+        return {name: option for name, option in kept.items() if self._fits_option(name, option)}
 
     def find_largest_batch(self) -> int | None:
         """The largest searched batch size, in which all trials validate; None if no size is searched.
@@ -69,17 +69,17 @@ class TrialOptions:
         sizes = [self._check_searched({"batch": dimension.decode(value)}).get("batch") for value in dimension.grid(2)]
         return max((size for size in sizes if isinstance(size, int)), default=None)
 
-    def find_refusal(self, name: str, option: str) -> str | None:
-        """Why one of KEPT_OPTIONS cannot have the values of a searched name; None if it can."""
+    def _fits_option(self, name: str, option: str) -> bool:
+        """Whether one of KEPT_OPTIONS can have the values of a searched name."""
         space = self.names.space
         try:
             for value in space.by_name[name].grid(2):
                 checked = self._check_searched({option: space.decode({name: value})[name]})
                 for section in (DataArguments, TrainingArguments):
                     build_options(section, plain_options(checked), *self.shared.layers)
-        except OptionsError as error:
-            return str(error)
-        return None
+        except OptionsError:
+            return False
+        return True
 
     def build(self, parameters: Parameters, binds: bool = True) -> dict[str, Any]:
         """The user's options, updated with a trial's hyperparameters, without those that the trial does not read.

@@ -7,7 +7,6 @@ counts as going to a loss if the function that returns the loss is given that va
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -18,10 +17,9 @@ import numpy as np
 
 from nnlo.adapter import is_keras
 from nnlo.errors import OptionsError
-from nnlo.logs import LOG, warn_once
+from nnlo.logs import warn_once
 from nnlo.model import METRICS
 from nnlo.model.label_weights import BALANCED
-from nnlo.optim.spec import MODEL_OPTIMIZER, takes_setting
 from nnlo.optimize.dimensions import is_python_name
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.reporting.progress import format_value
@@ -30,14 +28,12 @@ from nnlo.optimize.training.names import SearchedNames, list_combinations
 from nnlo.optimize.training.options import SELECTOR_OPTIONS, TrialOptions
 from nnlo.optimize.training.trial_checks import build_algo
 from nnlo.optimize.trial import Parameters
-from nnlo.options import build_options, flag_of, unwrap_optional
+from nnlo.options import flag_of, unwrap_optional
 from nnlo.runtime.launcher import launched_rank
 from nnlo.storage.provenance import spell_value
-from nnlo.training.config.core import OptimizerArguments, model_option_names
+from nnlo.training.config.core import model_option_names
 from nnlo.training.metric_monitor import canonical_metric_name
 
-#: Options that the model's function cannot give effect to, unless the model or a function brings the optimizer.
-_OPTIMIZER_SETTINGS = ("optimizer", "lr", "learning_rate", "weight_decay")
 #: Where on the diagonal of the space a first model is built; the next is tried if that fails.
 _POSITIONS = (0.0, 0.5, 1.0)
 LOSSES = ("loss", "val_loss")
@@ -46,7 +42,7 @@ _UNWEIGHTED_METRIC = "auc"
 
 
 class SpaceChecks:
-    """Finds the names and values of a space that trials with these options would refuse, ignore or misread."""
+    """Finds the names and values of a space that trials with these options would refuse or ignore."""
 
     def __init__(self, options: TrialOptions) -> None:
         self._options = options
@@ -162,49 +158,6 @@ class SpaceChecks:
         if setting := self._names.find_setting(name):
             return setting[1] in options.get(setting[0], {})
         return name in options
-
-    def warn_of_model_only_names(self) -> None:
-        """Say so if a parameter of the model has the name of an option such as batch, and does not set that option."""
-        for name, option in self._names.find_kept_options().items():
-            if problem := self._options.find_refusal(name, option):
-                LOG.warning("%s goes to the model alone, and not to the training (%s): rename it", name, problem)
-
-    def warn_of_hidden_settings(self) -> None:
-        """Say so if the model takes a searched name that only the optimizer can put to use."""
-        for layer, option in product(self._options.shared.layers, ("optimizer", "worker_optimizer")):
-            optimizer = layer.get(option)
-            if optimizer == MODEL_OPTIMIZER or (callable(optimizer) and not inspect.isclass(optimizer)):
-                return
-        function = "get_model" if self._source.file else "build"
-        for name in self._space.names:
-            if name in _OPTIMIZER_SETTINGS and name in self._source.parameters:
-                advice = f"to search the optimizer's setting, drop it from {function}"
-                LOG.warning("%s goes to %s alone, and not to the optimizer: %s", name, function, advice)
-            elif self._is_lost_in_kwargs(name):
-                advice = f"to search the optimizer's setting, write optimizer_params.{name}"
-                LOG.warning("%s goes to the **kwargs of %s, and not to the optimizer: %s", name, function, advice)
-
-    def _is_lost_in_kwargs(self, name: str) -> bool:
-        """Whether the model's function takes a name without naming it, and the optimizer of some trial has it too."""
-        if name not in self._source.parameters or name in inspect.signature(self._source.build).parameters:
-            return False
-        if f"optimizer_params.{name}" in self._space.names:
-            return False
-        default = build_options(OptimizerArguments, *self._options.shared.layers).optimizer
-        optimizers = [options.get("optimizer", default) for options in self._names.list_function_choices()]
-        return any(takes_setting(one, name) for one in optimizers if isinstance(getattr(one, "func", one), str | type))
-
-    def warn_of_ambiguous_names(self) -> None:
-        """Say so if another function takes a name away from the optimizer, as a loss with an eps does."""
-        optimizer = build_options(OptimizerArguments, *self._options.shared.layers).optimizer
-        if optimizer == MODEL_OPTIMIZER or not isinstance(optimizer, str | type):
-            return
-        for name in self._space.names:
-            takers = self._names.find_takers(name) - {"optimizer", "worker_optimizer"}
-            if takers and name != "lr" and takes_setting(optimizer, name):
-                LOG.warning(
-                    "%s goes to the %s: for the optimizer's, write optimizer_params.%s", name, min(takers), name
-                )
 
 
 def list_probe_points(space: Space) -> list[Parameters]:

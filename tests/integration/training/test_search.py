@@ -142,7 +142,7 @@ def test_names_go_to_build_if_it_takes_them(monkeypatch):
     result = search(record, {"lr": [5.0], "depth": [2], "batch": [20]}, TRAIN, VAL, size=3, epochs=1)
     assert calls[-1] == {"lr": 5.0, "size": 3, "depth": 2}
     assert result.best_value == fit_curve(batch=20, epochs=1)[0]
-    assert len(warnings) == 1 and warnings[0].startswith("lr goes to build alone, and not to the optimizer")
+    assert not warnings
 
 
 def test_a_searched_batch_replaces_that_of_a_loader_without_a_warning(monkeypatch):

@@ -9,7 +9,6 @@ import torch
 
 import nnlo
 from nnlo.drivers import OptimizationDriver
-from nnlo.logs import LOG
 from tests.support.search_calls import TRAIN, VAL, build, column
 
 search = functools.partial(nnlo.search, hyper_opt="grid", verbose=False, epochs=1)
@@ -92,19 +91,16 @@ def test_a_flag_is_the_value_where_the_condition_is_not_met(tmp_path, has_functi
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(
-    ("function", "space", "options", "warns"),
+    ("function", "space", "options"),
     [
-        (lambda **params: build(), {}, {"optimizer": "adam"}, True),
-        (lambda **params: build(), {"optimizer": ["sgd", torch.optim.AdamW]}, {}, True),
-        (lambda **params: build(), {}, {"optimizer": "sgd"}, False),
-        (lambda **params: build(), {"optimizer_params.betas": [(0.5, 0.9)]}, {"optimizer": "adam"}, False),
-        (lambda betas, **params: build(), {}, {"optimizer": "adam"}, False),
+        (lambda **params: build(), {}, {"optimizer": "adam"}),
+        (lambda **params: build(), {"optimizer": ["sgd", torch.optim.AdamW]}, {}),
+        (lambda **params: build(), {}, {"optimizer": "sgd"}),
+        (lambda **params: build(), {"optimizer_params.betas": [(0.5, 0.9)]}, {"optimizer": "adam"}),
+        (lambda betas, **params: build(), {}, {"optimizer": "adam"}),
     ],
 )
-def test_a_setting_of_the_optimizer_that_kwargs_take_gets_a_warning(monkeypatch, function, space, options, warns):
-    warnings = []
-    monkeypatch.setattr(LOG, "warning", lambda text, *values: warnings.append(text % values))
+def test_a_setting_that_build_takes_does_not_reach_the_optimizer(function, space, options):
     found = search(function, {"betas": [(0.1, 0.2)], **space}, TRAIN, VAL, **options)
-    assert ["write optimizer_params.betas" in text for text in warnings] == [True] * warns
     expected = search(build, {"width": [32], **space}, TRAIN, VAL, **options)
     assert column(found, "value") == column(expected, "value")

@@ -63,7 +63,7 @@ def test_values_that_the_option_refuses_go_to_the_model_alone(name, values):
     with warnings_of_nnlo() as warnings:
         result = search(lambda batch=0, rounds=0, seed=0: build(4), {name: values}, epochs=1)
     assert column(result, "value") == [fit(4, epochs=1)] * 2
-    assert [f"{name} goes to the model alone" in text for text in warnings] == [True]
+    assert not warnings
 
 
 def test_a_dotted_name_goes_to_the_model_alone():
@@ -84,16 +84,8 @@ def test_a_model_file_and_its_command_get_the_batch(tmp_path):
     )
 
 
-def test_a_rate_that_only_a_model_file_gets_is_warned_of(tmp_path):
-    (tmp_path / "rated.py").write_text(MODEL_FILE.replace("batch_size", "lr"))
-    config = SearchConfig(search_options(), {"model": str(tmp_path / "rated.py")}, None)
-    with warnings_of_nnlo() as warnings:
-        config.build_plan(config.load_space())
-    assert ["lr goes to get_model alone" in text for text in warnings] == [True]
-
-
 @pytest.mark.parametrize("is_released", [False, True])
-def test_a_search_of_another_version_keeps_its_trials_and_says_so(is_released, tmp_path, caplog):
+def test_a_search_of_another_version_keeps_its_trials(is_released, tmp_path):
     run = functools.partial(
         search, lambda batch: build(4), {"batch": [10, 20]}, hyper_opt="random", epochs=1, checkpoint=tmp_path
     )
@@ -107,5 +99,4 @@ def test_a_search_of_another_version_keeps_its_trials_and_says_so(is_released, t
         journal.write_text("".join([json.dumps(settings), "\n", *lines]))
     kept, last = run(trials=2, opt_restore=True).trials
     assert kept["value"] == first["value"]
-    assert caplog.text.count("their scores may not compare") == is_released
     assert last["value"] == fit(4, epochs=1, batch=last["batch"], val_batch=20)
