@@ -27,7 +27,7 @@ from nnlo.model.manual.trial import takes_optimizers
 from nnlo.model.spec import ModelSpec
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments, check_searcher_options
 from nnlo.optimize.files import SearchFiles, holds_work, read_search_to_resume
-from nnlo.optimize.journal import read_trial_journal
+from nnlo.optimize.journal import JournalContents, read_trial_journal
 from nnlo.optimize.launch import assign_device, divide_ranks
 from nnlo.optimize.objective import BEST, DEFAULT_OBJECTIVE, LAST, RESOURCES, FigureOfMerit, choose_objectives
 from nnlo.optimize.plan import SearchPlan
@@ -120,25 +120,18 @@ def _override_outputs(given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 class SearchConfig:
-    """The search that the options describe, on one rank. Creating it also sets up the log.
+    """The search that the options describe, on one rank. Creating it also sets up the log, and may raise OptionsError.
 
     Args:
-        option_set: Declares the options.
-        user_options: The options that the user has given, by name.
-        comm: The communicator of all ranks of the search.
         source: The model and its data, unless the options name them.
         waits_for_device: Whether the caller calls `complete`, once this rank has its device.
 
     Attributes:
         blocks: The division of the ranks; None for a search in one process.
-        roles: What the ranks of a block do.
         resolved: The model, the data and the training options that all trials share.
         space: The search space, once it is loaded or assigned.
         device_options: This rank's device, as arguments of its trials' managers; empty until it is assigned.
         unshared_gpus: The ranks that have a GPU to themselves.
-
-    Raises:
-        OptionsError: If the search cannot work.
     """
 
     space: Space
@@ -223,7 +216,10 @@ class SearchConfig:
     def _parse_objective(self, text: str, flag: str) -> FigureOfMerit:
         """One objective. Raises OptionsError if trials cannot be compared by it."""
         of_model = self.source.figure_of_merit
-        measured = self._metric_names(self._build_measuring_algo())
+        # Only the loss and the metrics count here. The other options may need the searched values to fit.
+        names = option_names(ModelArguments)
+        layers = [{name: layer[name] for name in names & layer.keys()} for layer in self.resolved.layers]
+        measured = self._metric_names(build_algo(replace(self.resolved, layers=layers)))
         costs = self._find_costs(measured)
         measured += costs
         objective = FigureOfMerit.of(text, measured, flag, costs)
@@ -235,12 +231,6 @@ class SearchConfig:
             raise OptionsError(f"{flag} {problem}: drop it, to search by {of_model}")
         return objective
 
-    def _build_measuring_algo(self) -> Algo:
-        """An algorithm with only the loss and the metrics. The other options may need the searched values to fit."""
-        names = option_names(ModelArguments)
-        layers = [{name: layer[name] for name in names & layer.keys()} for layer in self.resolved.layers]
-        return build_algo(replace(self.resolved, layers=layers))
-
     def _find_costs(self, measured: Collection[str]) -> dict[str, CostFunction]:
         """The costs that the model offers as objectives, beside the `measured` losses and metrics."""
         return {name: function for name, function in self.source.costs.items() if not is_taken(name, measured)}
@@ -251,10 +241,8 @@ class SearchConfig:
 
     def _metric_names(self, algo: Algo) -> list[str]:
         """The names of the losses and metrics that a trial with this algorithm reports."""
-        splits_data = (
-            self.search.n_fold > 1 or build_options(DataLoadingArguments, self._options).train_split is not None
-        )
-        validates = splits_data or self.resolved.val_list is not None or self.resolved.val_set is not None
+        splits = self.search.n_fold > 1 or build_options(DataLoadingArguments, self._options).train_split is not None
+        validates = splits or self.resolved.val_list is not None or self.resolved.val_set is not None
         return MeasuredNames(algo.with_model_metrics(self.source.metrics).metrics, validates)
 
     def _has_manual_step(self) -> bool:
@@ -326,7 +314,7 @@ class SearchConfig:
 
     def _find_stored_space(self, checks: SpaceChecks) -> Space | None:
         """The space of a resumed search whose release has inferred fewer conditions, so that it keeps its points."""
-        stored = read_trial_journal(self.folder) if self.folder and self.search.opt_restore else None
+        stored = self._read_journal()
         if stored is None:
             return None
         selectors = [name for name in SELECTOR_OPTIONS if name != "worker_optimizer"]
@@ -383,8 +371,16 @@ class SearchConfig:
         self._data_state.restore()
         self._shared.begin_trial()
         val_batch = self.trial_options.find_largest_batch() if self._validates_alike else None
-        arguments = self._manager_arguments(options) | {"search_val_batch": val_batch}
-        manager = self._create_manager(comm, parameters, arguments)
+        overrides = _override_outputs(self.device_options | options)
+        overrides["search_val_batch"] = val_batch
+        searched = {*self.space.names, *self.trial_options.list_kept_options().values()}
+        overrides["is_batch_searched"] = "batch" in searched
+        if self._has_downpour_trials:
+            overrides["downpour_reason"] = "the resumed search"
+        if self.search.n_fold > 1:
+            sizes = self._options.get("sample_sizes")
+            overrides |= choose_fold_data(self.search, self.resolved, options["train_split"], sizes)
+        manager = self._create_manager(comm, parameters, overrides)
         manager.job = replace(manager.job, search_split_seed=self._choose_split_seed(), search_val_batch=val_batch)
         manager.job = replace(manager.job, search_averages_sums=not self._validates_alike)
         manager.after_trial.callback(self._shared.restore)
@@ -409,20 +405,6 @@ class SearchConfig:
         arguments = self._names.function_arguments(parameters)
         source = arguments.bind_source(resolved.source)
         return options, replace(resolved, source=source, algo_objects=arguments.bind_options())
-
-    def _manager_arguments(self, given: Mapping[str, Any]) -> dict[str, Any]:
-        """The arguments of `build_manager` that override a trial's options, with those that its trainer has `given`."""
-        overrides = _override_outputs(self.device_options | dict(given))
-        overrides["is_batch_searched"] = "batch" in (
-            *self.space.names,
-            *self.trial_options.list_kept_options().values(),
-        )
-        if self._has_downpour_trials:
-            overrides["downpour_reason"] = "the resumed search"
-        if self.search.n_fold > 1:
-            sizes = self._options.get("sample_sizes")
-            overrides |= choose_fold_data(self.search, self.resolved, given["train_split"], sizes)
-        return overrides
 
     def trial_command(self, trial: Trial, rank_by: str = LAST) -> str:
         """The shell command that trains a trial again, on as many ranks as trained it or one of its folds."""
@@ -526,14 +508,19 @@ class SearchConfig:
             name="_".join(filter(None, (self.source.name, self.output.trial_name, "search"))),
         )
         if self.rank == 0:
-            self._check_trials(plan)
+            checks = self._make_checks(plan.pauses_trials)
+            if self.blocks is None:
+                checks.check_one_process(self._world or LocalWorld(2))
+            else:
+                checks.check_blocks(self.blocks, self.roles)
             check_objectives(self.objective, self._names, self._list_compiled_losses())
             self._check_held_out()
         return plan
 
     def _check_held_out(self) -> None:
         """Raises OptionsError or DataError if the trials at all probe points would score rows that are trained on."""
-        if self._has_stored_trials():  # whose results must stay within reach
+        stored = self._read_journal()
+        if stored is not None and holds_work(stored):  # whose results must stay within reach
             check_stored_files(self.resolved, self._resumed_settings or {})
             return
         refusals = []
@@ -564,10 +551,9 @@ class SearchConfig:
         """Whether trials may start from weights that know the data of their training."""
         return self._is_given_or_searched("weights") or self.source.weights_file is not None
 
-    def _has_stored_trials(self) -> bool:
-        """Whether the search goes on from a journal that holds work."""
-        stored = read_trial_journal(self.folder) if self.folder and self.search.opt_restore else None
-        return stored is not None and holds_work(stored)
+    def _read_journal(self) -> JournalContents | None:
+        """The journal that --opt-restore finds, if any."""
+        return read_trial_journal(self.folder) if self.folder and self.search.opt_restore else None
 
     def _list_compiled_losses(self) -> list[str]:
         """The different losses that a Keras model is compiled with across the space; empty if none matters."""
@@ -640,14 +626,6 @@ class SearchConfig:
             given["val_data"] = None
             given["train_split"] = None if self.search.fold_by == "files" else Fold(0, self.search.n_fold)
         return TrialChecks(self.trial_options, _override_outputs(given), self._metric_names, self._may_measure_more)
-
-    def _check_trials(self, plan: SearchPlan) -> None:
-        """Raises OptionsError if a training would refuse the options of every trial."""
-        checks = self._make_checks(plan.pauses_trials)
-        if self.blocks is None:
-            checks.check_one_process(self._world or LocalWorld(2))
-        else:
-            checks.check_blocks(self.blocks, self.roles)
 
     def _build_files(self, folder: Path) -> SearchFiles:
         return SearchFiles(folder, f"search of {self.source.name}", self.trial_command)

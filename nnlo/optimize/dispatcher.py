@@ -25,13 +25,9 @@ POLL_SECONDS = 1.0
 
 
 class SearchObserver:
-    """Receives the events of a search. This base class ignores them.
+    """Receives the events of a search. This base class ignores them."""
 
-    Attributes:
-        needs_weights: Whether the blocks are to send the weights of each trial that joins the front.
-    """
-
-    needs_weights = True
+    needs_weights = True  # whether the blocks are to send the weights of each trial that joins the front
 
     def on_weights(self, trial: Trial, weights: PackedWeights) -> None:
         """Called with the packed weights of a trial that joins the front, before the journal has its result."""
@@ -83,7 +79,9 @@ class TrialDispatcher:
             tasks = [self._proposal_task] if self._proposal_task is not None else []
             sources = [*(channel.listen() for channel in self._channels.values()), *tasks]
             ready = await self._transport.wait(sources, self._transport.clock() + POLL_SECONDS)
-            self._collect_proposal()
+            if (task := self._proposal_task) is not None and task.ready:
+                self._proposal_task = None
+                self.search.propose(*self._proposal_for, task.result())
             for block in [block for block, channel in self._channels.items() if channel.listen() in ready]:
                 await self._receive(block)
             await self._halt_if_due()
@@ -95,7 +93,11 @@ class TrialDispatcher:
         if self.halt_decision is not EpochDecision.INTERRUPT:
             self.search.finish()
         self._observer.on_search_end()
-        await self._shut_down_blocks()
+        for block in self._channels:
+            await self._send(block, {"shutdown": True})
+        for channel in self._channels.values():
+            with suppress(PeerLost):
+                await _receive_message(channel)
 
     # Assigning trials.
 
@@ -131,12 +133,6 @@ class TrialDispatcher:
             ask = partial(self.search.searcher.choose, number, ended, running)
             self._proposal_task = self._transport.offload(ask, "ask")
 
-    def _collect_proposal(self) -> None:
-        task = self._proposal_task
-        if task is not None and task.ready:
-            self._proposal_task = None
-            self.search.propose(*self._proposal_for, task.result())
-
     # Messages from blocks.
 
     async def _receive(self, block: int) -> None:
@@ -148,23 +144,21 @@ class TrialDispatcher:
         if "lost" in message:
             self._remove_block(block, message["lost"])
         elif "epoch" in message:
-            await self._on_epoch(block, message)
+            report = [message[key] for key in ("epoch", "until", "value", "metrics", "is_ending")]
+            verdict = self.search.epoch(self._assignments[block].number, *report)
+            if self.halt_decision is None:
+                await self._send(block, {"verdict": astuple(verdict)})
         elif "fold_epoch" in message:
             self.search.advances(self._assignments[block].number)
         else:
             await self._on_outcome(block, message)
 
-    async def _on_epoch(self, block: int, message: Mapping[str, Any]) -> None:
-        number = self._assignments[block].number
-        verdict = self.search.epoch(
-            number, message["epoch"], message["until"], message["value"], message["metrics"], message["is_ending"]
-        )
-        if self.halt_decision is None:
-            await self._send(block, {"verdict": astuple(verdict)})
-
     async def _on_outcome(self, block: int, message: Mapping[str, Any]) -> None:
         number = self._assignments.pop(block).number
-        outcome = _parse_outcome(message["outcome"])
+        fields = message["outcome"]
+        sequences = {name: tuple(fields[name]) for name in ("folds", "figures")}
+        sequences["other_figures"] = tuple(map(tuple, fields["other_figures"]))
+        outcome = TrialOutcome(**{**fields, **sequences, "status": Status(fields["status"])})
         self._idle_blocks.append(block)
         if outcome.is_interrupted:
             self.search.left(number, outcome.reason)
@@ -181,18 +175,14 @@ class TrialDispatcher:
             self._failing_blocks.record_success(block)
         self._observer.on_trial_end(trial)
         if block in self.search.devices.retired and block in self._idle_blocks:
-            self._retire_block(block)
-
-    def _retire_block(self, block: int) -> None:
-        """Give a block no more trials. Its ranks wait for the end of the search."""
-        self._idle_blocks.remove(block)
-        LOG.warning(
-            "block %d gets no more trials, since its device is broken: %d trials in a row have failed with an "
-            "AcceleratorError, which lasts until the job is started again",
-            block,
-            DEVICE_ERRORS,
-            extra=EACH_TIME,
-        )
+            self._idle_blocks.remove(block)  # its ranks wait for the end of the search
+            LOG.warning(
+                "block %d gets no more trials, since its device is broken: %d trials in a row have failed with an "
+                "AcceleratorError, which lasts until the job is started again",
+                block,
+                DEVICE_ERRORS,
+                extra=EACH_TIME,
+            )
 
     async def _fetch_weights(self, block: int, is_needed: bool) -> PackedWeights | None:
         """Tell a block whether to send its weights, and return them; None if not needed, or if the block is lost."""
@@ -243,14 +233,6 @@ class TrialDispatcher:
         for block in list(self._assignments):
             await self._send(block, {"verdict": astuple(EpochVerdict(decision, reason=reason))})
 
-    async def _shut_down_blocks(self) -> None:
-        """Tell all blocks that the search is over, and wait for their replies."""
-        for block in self._channels:
-            await self._send(block, {"shutdown": True})
-        for channel in self._channels.values():
-            with suppress(PeerLost):
-                await _receive_message(channel)
-
 
 async def _receive_message(channel: BlobChannel) -> dict[str, Any]:
     """Wait for the next message of a block, and log the warnings that come with it."""
@@ -258,9 +240,3 @@ async def _receive_message(channel: BlobChannel) -> dict[str, Any]:
     for text in message["warnings"]:
         LOG.warning("%s", text)
     return message
-
-
-def _parse_outcome(fields: Mapping[str, Any]) -> TrialOutcome:
-    sequences = {name: tuple(fields[name]) for name in ("folds", "figures")}
-    sequences["other_figures"] = tuple(map(tuple, fields["other_figures"]))
-    return TrialOutcome(**{**fields, **sequences, "status": Status(fields["status"])})

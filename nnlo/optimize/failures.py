@@ -61,14 +61,11 @@ class BrokenDevices:
     """The blocks that get no more trials in this job, since a device of theirs is broken.
 
     An error such as a device-side assert spoils the CUDA context of its process, and only a new process mends that.
-
-    Attributes:
-        retired: For each such block, the reason of its last trial.
     """
 
     def __init__(self) -> None:
         self._errors: Counter[int] = Counter()  # by block: the errors of its device in a row
-        self.retired: dict[int, str] = {}
+        self.retired: dict[int, str] = {}  # by block: the reason of its last trial
 
     def record(self, block: int, failure: str | None) -> bool:
         """Record the end of a trial, with the reason of any `failure`. Returns whether `block` is retired."""
@@ -82,11 +79,7 @@ class BrokenDevices:
 
 
 class FailingBlocks:
-    """The blocks that are held back because their own trials keep failing.
-
-    Args:
-        limit: How many trials in a row may fail.
-    """
+    """The blocks that are held back because their own trials keep failing; `limit` trials in a row may fail."""
 
     def __init__(self, limit: int) -> None:
         self._limit = min(limit, _MOST_FAILURES_OF_BLOCK)

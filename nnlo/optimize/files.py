@@ -85,12 +85,10 @@ class SearchFiles:
     replaces stay as `<name>.earlier`, until this one has saved a result.
 
     Args:
-        folder: The output folder of the search.
         name: The name of the search, for the titles of the plots.
         command: Returns the command line that repeats a trial, given the search's `rank_by`; None if there is none.
 
     Attributes:
-        paths: The files that were written.
         write_error: The error, if files are still missing at the end.
         training_ranks: That of `View`.
     """
@@ -105,7 +103,7 @@ class SearchFiles:
         self.best_weights = StoredWeights(folder / "best_weights")
         self._front_weights = FrontWeights(folder)
         self._weights_errors: dict[int, WriteError | None] = {}  # by trial
-        self.paths: list[Path] = []
+        self.paths: list[Path] = []  # the files that were written
         self._table_is_stale = False
         self._table_written_at = 0.0
         self._may_hold_earlier = True

@@ -18,17 +18,10 @@ FLAG = "--points-to-evaluate"
 
 
 def read_points(given: object, space: Space) -> list[dict[str, Value]]:
-    """Read points, each of which may leave out parameters, and check them against the space.
+    """Read points, each of which may leave out parameters, and check them against the space. Raises OptionsError.
 
-    Args:
-        given: None, a dict, a list of dicts, a YAML or JSON file of either, or a text such as "lr=0.1,width=8;lr=0.2".
-        space: The search space.
-
-    Returns:
-        The points. One that has a conditional parameter also has the values that its condition asks for.
-
-    Raises:
-        OptionsError: If they cannot be read, or lie outside the space.
+    `given` is None, a dict, a list of dicts, a YAML or JSON file of either, or a text such as "lr=0.1,width=8;lr=0.2".
+    A point that has a conditional parameter also gets the values that its condition asks for.
     """
     try:
         points = _parse_text(str(given)) if isinstance(given, (str, Path)) else given

@@ -52,13 +52,9 @@ FIELD_TYPES: dict[str, Any] = {
 
 
 class TrialJournal:
-    """The journal, open for appending. A line that cannot be written is kept and written with the next one.
+    """The journal, open for appending. A line that cannot be written is kept and written with the next one."""
 
-    Attributes:
-        write_error: The error, if lines are missing from the file.
-    """
-
-    write_error: WriteError | None = None
+    write_error: WriteError | None = None  # if lines are missing from the file
     _is_delayed = False
 
     def __init__(self, path: Path, size: int, pending: bytes = b"", clear: Callable[[], None] | None = None) -> None:
@@ -155,18 +151,12 @@ def _reserve(path: Path) -> Reservation:
 
 @dataclass(frozen=True)
 class JournalContents:
-    """The contents of a journal.
-
-    Attributes:
-        settings: The settings of the search.
-        lines: The state of a trial for each line after the first.
-        size: The number of bytes in all intact lines.
-    """
+    """The contents of a journal."""
 
     path: Path
     settings: dict[str, Any]
-    lines: tuple[Trial, ...]
-    size: int
+    lines: tuple[Trial, ...]  # the state of a trial for each line after the first
+    size: int  # the bytes in all intact lines
 
     @property
     def trials(self) -> list[Trial]:
@@ -219,13 +209,17 @@ def read_trial_journal(folder: Path) -> JournalContents | None:
     if not size and encode_line({HEADER: {}}).startswith(content[: len(HEADER) + 4]):
         return None
     header, *rest = content[:size].split(b"\n")
-    settings = _parse_header(path, header)
+    document = _parse_json(header)
+    settings = document[HEADER] if isinstance(document, dict) and list(document) == [HEADER] else None
+    if isinstance(settings, dict) and settings.get("format", FORMAT) != FORMAT:
+        raise DataError(f"{path}: a search of another version: use the nnlo that began it")
+    if not isinstance(settings, dict) or not isinstance(settings.get("objectives", []), list):
+        raise DataError(f"{path}: not the record of a search: name another --output")
     others = len(settings.get("objectives", [])[1:])
     trials = tuple(parse_trial(path, number, text, others) for number, text in enumerate(rest[:-1], 2))
-    contents = JournalContents(path, settings, trials, size)
     if size < len(content):
         LOG.warning("%s: the last line is torn, and dropped", path)
-    return contents
+    return JournalContents(path, settings, trials, size)
 
 
 def _intact_size(content: bytes) -> int:
@@ -241,17 +235,6 @@ def _parse_json(text: bytes) -> Any:
         return json.loads(text)
     except (ValueError, RecursionError):
         return None
-
-
-def _parse_header(path: Path, header: bytes) -> dict[str, Any]:
-    """The settings of the search, from the first line. Raises DataError if that is not the first line of a journal."""
-    document = _parse_json(header)
-    settings = document[HEADER] if isinstance(document, dict) and list(document) == [HEADER] else None
-    if isinstance(settings, dict) and settings.get("format", FORMAT) != FORMAT:
-        raise DataError(f"{path}: a search of another version: use the nnlo that began it")
-    if not isinstance(settings, dict) or not isinstance(settings.get("objectives", []), list):
-        raise DataError(f"{path}: not the record of a search: name another --output")
-    return settings
 
 
 def parse_trial(path: Path, number: int, text: bytes, others: int = 0) -> Trial:

@@ -71,18 +71,13 @@ def launch_search(
     checkpoints: Path | None = None,
     catches_signals: bool = True,
 ) -> Search | None:
-    """Run a search. All ranks of `comm` call this, and all raise the same error.
+    """Run a search, and return it on rank 0. All ranks of `comm` call this, and all raise the same error.
 
     Args:
         comm: An mpi4py communicator or, without `blocks`, anything that a manager takes for one process.
         blocks: The division of its ranks; None to train one trial after another in this process.
-        plan: The description of the search.
-        build: Creates the `MPIManager` of a trial on the ranks of a communicator.
         checkpoints: The folder for the trials' checkpoints; None to keep none.
         catches_signals: Whether a signal ends the search in order, with `Preempted`.
-
-    Returns:
-        The search on rank 0, None on the other ranks.
     """
     signals = SignalCatcher()
     own_folds = tuple(range(plan.folds))

@@ -215,11 +215,7 @@ class FigureOfMerit:
 
 
 def choose_objectives(options: Mapping[str, Any], default: str, parse: Callable[..., FigureOfMerit]) -> FigureOfMerit:
-    """The objectives that the user's options name, else `default`. `parse(text, flag=...)` reads one of them.
-
-    Raises:
-        OptionsError: If the options contradict each other, or `parse` raises it.
-    """
+    """The objectives that the options name, else `default`; `parse(text, flag=...)` reads one. Raises OptionsError."""
     if not options.get("objectives"):
         return parse(options.get("figure_of_merit", default), flag=FLAG)
     if "figure_of_merit" in options:

@@ -29,7 +29,7 @@ from nnlo.errors import (
     TrainingError,
 )
 from nnlo.io_errors import find_io_error
-from nnlo.logs import LOG
+from nnlo.logs import LOG, announce
 from nnlo.migrations.search_settings import upgrade_settings
 from nnlo.optimize.dispatcher import SearchObserver, TrialDispatcher
 from nnlo.optimize.files import SearchFiles, holds_work, trial_folder
@@ -64,17 +64,11 @@ BLOCK = 1
 async def run_search(
     transport: Transport, blocks: Blocks | None, create: SearchFactory, trainer: TrialTrainer, signals: SignalCatcher
 ) -> Search | None:
-    """Run a search. Every rank calls this, and all raise the same error.
+    """Run a search, and return it on the dispatcher. Every rank calls this, and all raise the same error.
 
     Args:
-        transport: All ranks of the search.
-        blocks: Their division into blocks; None if there is only one, which then trains too.
+        blocks: The division of the ranks; None if there is only one, which then trains too.
         create: Creates the search and its observer from the clock. It is called on the dispatcher only.
-        trainer: Trains the trials on the ranks of a block.
-        signals: The signals that preempt the job.
-
-    Returns:
-        The search on the dispatcher, None on the other ranks.
 
     Raises:
         TrainingError: If too many trials failed, or none succeeded.
@@ -144,16 +138,10 @@ class SearchPlan:
     """The description of a search. The dispatcher creates the search from it, or resumes the one in `folder`.
 
     Args:
-        searcher: Chooses the hyperparameters.
-        pruner: Stops or pauses unpromising trials.
-        objective: The metric to optimize, with any further objectives.
-        limits: What ends the search before its last trial.
         folder: Where the journal is kept; None to keep none.
         restore: Resume the search in `folder`.
         overwrite: Replace the search in `folder`.
         settings: Stored in the journal; the search can only be resumed with the same ones.
-        files: Writes the results.
-        verbose: Show the progress.
         folds: If above 1, the number of folds of cross-validation.
         topology: The roles of a number of ranks, by which a block is divided for its folds.
         allocation: How the search uses its ranks, for its first line and its plot; None in one process.
@@ -211,11 +199,7 @@ class SearchPlan:
         return self.pruner.first_leg(0).until < self.pruner.epochs
 
     def checkpoint_folder(self, is_requested: bool) -> Path | None:
-        """The folder for the trials' checkpoints; None if they are neither requested nor needed to pause trials.
-
-        Raises:
-            OptionsError: If checkpoints are needed and the search has no folder.
-        """
+        """The folder for the trials' checkpoints; None if they are not requested or needed. Raises OptionsError."""
         if not (is_requested or self.pauses_trials):
             return None
         if self.folder is None:
@@ -223,17 +207,13 @@ class SearchPlan:
         return self.folder
 
     def create_search(self, clock: Callable[[], float]) -> tuple[Search, SearchObserver]:
-        """Create or resume the search, and create its observer.
-
-        Raises:
-            OptionsError: If the folder holds another search.
-            DataError: If the journal there is damaged.
-        """
+        """Create or resume the search, and create its observer. Raises OptionsError or DataError."""
         stored = read_trial_journal(self.folder) if self.folder else None
         resumed = stored if stored is not None and self._resumes(stored) else None
         journal = TrialJournal.resume(resumed) if resumed else self._create_journal(stored)
         if self.allocation is not None:
-            self.allocation.announce(self.trials, self.verbose)
+            announce(self.allocation.describe(self.trials), self.verbose)
+            self.allocation.warn_of_waste()
             if self.files is not None and not (resumed and resumed.busy_intervals):  # earlier jobs had other ranks
                 self.files.training_ranks = self.allocation.count_ranks(self.trials)
         elapsed = resumed.seconds if resumed else 0.0
@@ -256,9 +236,7 @@ class SearchPlan:
             start = f"goes on after {pluralize(len(search.ended), 'trial')}" if resumed else "begins anew"
             LOG.info("%s: %s", self.folder, start)
         export = self.searcher.journal(self.folder, self.objective.mode == "min") if self.folder else None
-        reporter = SearchReporter(search, self.files, self.verbose, export)
-        reporter.needs_weights |= self.keeps_weights
-        reporter.keeps_weights = self.keeps_weights
+        reporter = SearchReporter(search, self.files, self.verbose, export, self.keeps_weights)
         if self.trackers:
             client = TrackerClient(self.trackers, self.folder, resumes=resumed is not None)
             reporter.tracker = SearchTracker(client, search, self.name, self._settings)

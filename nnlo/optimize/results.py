@@ -68,8 +68,12 @@ def write_results(folder: Path, trials: Iterable[Trial], names: Sequence[str], o
     with atomic_write(path) as scratch, open(scratch, "w", encoding="utf-8", newline="") as file:
         file.write(csv_row(name_columns(fixed, names, metrics)))
         for trial in ranked:
-            cells = objective_cells(trial.values, objective, trial.number in front)
-            file.write(csv_row(_table_row(trial, cells, names, metrics)))
+            own = (trial.number, trial.status, trial.figure, trial.spread, trial.epochs, trial.seconds)
+            cells = dict(zip(COLUMNS, own, strict=True))
+            cells |= objective_cells(trial.values, objective, trial.number in front)
+            values = (trial.parameters.get(name, "") for name in names)
+            parameters = (value if isinstance(value, (int, float)) else str(value) for value in values)
+            file.write(csv_row([*cells.values(), *parameters, *map(trial.metrics.get, metrics)]))
     return path
 
 
@@ -90,11 +94,3 @@ def name_columns(fixed: Collection[str], parameters: Iterable[str], metrics: Ite
     """The columns of a table of trials. A parameter or a metric with the name of an earlier column gets a prefix."""
     columns = [*fixed, *(f"parameter_{name}" if name in fixed else name for name in parameters)]
     return [*columns, *(f"metric_{name}" if name in columns else name for name in metrics)]
-
-
-def _table_row(trial: Trial, objectives: dict[str, Any], names: Sequence[str], metrics: Sequence[str]) -> list[Any]:
-    fixed = (trial.number, trial.status, trial.figure, trial.spread, trial.epochs, trial.seconds)
-    cells = dict(zip(COLUMNS, fixed, strict=True)) | objectives
-    values = (trial.parameters.get(name, "") for name in names)
-    parameters = (value if isinstance(value, (int, float)) else str(value) for value in values)
-    return [*cells.values(), *parameters, *map(trial.metrics.get, metrics)]

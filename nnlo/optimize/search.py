@@ -121,9 +121,7 @@ class Search:
         self._file_owners: dict[str, int] = {}  # by path: the first trial whose callbacks have written it
         self._overwriting: set[str] = set()  # the callbacks that the user has been warned of
         self._proposal: Trial | None = None
-        self._observations: dict[
-            int, Observation
-        ] = {}  # by trial that has ended or is paused: its result, for the searcher
+        self._observations: dict[int, Observation] = {}  # by trial that has ended or is paused: its result
         self._done_front: list[Trial] = []
 
     # Choosing points.
@@ -254,10 +252,8 @@ class Search:
         """Record a trial's metric value after an epoch, and decide how the trial continues.
 
         Args:
-            number: The trial.
             epoch: The epoch that has ended, counted from 1.
             until: The epoch after which the trial was to pause or end.
-            value: The metric value.
             metrics: All numbers that the epoch has measured, including the values of further objectives.
             is_ending: Whether a rule or a callback has stopped the training. It then ends as it would without a pruner.
         """
@@ -291,7 +287,14 @@ class Search:
             return EpochVerdict(EpochDecision.CONTINUE, self.pruner.epochs)
         if reason := self.pruner.stops(number, self.curves):
             return EpochVerdict(EpochDecision.STOP, reason=reason)
-        return EpochVerdict(EpochDecision.CONTINUE, until) if epoch < until else self._decide_at_rung(number, epoch)
+        if epoch < until:
+            return EpochVerdict(EpochDecision.CONTINUE, until)
+        # At a rung, the trial continues at once if the pruner would promote it next.
+        paused = {**self._paused, number: epoch}
+        segment = None if self.closed else self.pruner.next_leg(paused, self.curves, self._ended_set)
+        if segment and segment.number == number:
+            return EpochVerdict(EpochDecision.CONTINUE, segment.until)
+        return EpochVerdict(EpochDecision.PAUSE)
 
     def advances(self, number: int) -> None:
         """Record that a trial has finished another epoch of one of its folds, which has no metric value yet."""
@@ -307,14 +310,6 @@ class Search:
         if target is None or not values:
             return False
         return all(map(math.isfinite, values)) and self.figure.reaches(values[0], target)
-
-    def _decide_at_rung(self, number: int, epoch: int) -> EpochVerdict:
-        """Let the trial continue at once if the pruner would promote it next, and pause it otherwise."""
-        paused = {**self._paused, number: epoch}
-        segment = None if self.closed else self.pruner.next_leg(paused, self.curves, self._ended_set)
-        if segment and segment.number == number:
-            return EpochVerdict(EpochDecision.CONTINUE, segment.until)
-        return EpochVerdict(EpochDecision.PAUSE)
 
     def end(self, number: int, outcome: TrialOutcome) -> Trial:
         """Record that a block has finished its work on a trial, which has ended or is paused. Returns the trial."""
@@ -332,16 +327,12 @@ class Search:
         else:
             self._mark_ended(number)
         self._count_failures(trial, block)
-        self._compare_loss(outcome.loss)
-        return self.trials[number]
-
-    def _compare_loss(self, loss: str | None) -> None:
-        """Give up if a trial is ranked by another loss than the first one was."""
-        self._first_loss = self._first_loss or loss
-        if loss not in (None, self._first_loss) and self.gave_up is None:
-            problem = f"one trial has the loss {self._first_loss}, and another {loss}"
+        self._first_loss = self._first_loss or outcome.loss
+        if outcome.loss not in (None, self._first_loss) and self.gave_up is None:
+            problem = f"one trial has the loss {self._first_loss}, and another {outcome.loss}"
             self.gave_up = f"{problem}, so the loss cannot compare them: name a metric, as in figure='val_acc'"
             self._halt(problem)
+        return self.trials[number]
 
     def _warn_of_shared_files(self, number: int, files: Mapping[str, str]) -> None:
         """Warn once of each callback that writes the same file in two trials. Its path stays: scripts may read it."""
@@ -396,20 +387,16 @@ class Search:
         self.failures = self.failures + 1 if has_failed else 0
         if min(len(row), self.failures) > self.limits.failures and self.gave_up is None:
             problem = f"{pluralize(len(row), 'trial')} in a row failed, the last one: {trial.reason}"
-            self.gave_up = f"{problem}; {self._advise_after_failures(row)}"
+            advice = f"to go on past such trials, allow more than --max-failures {self.limits.failures}"
+            if self.has_journal:
+                advice += ", and give --opt-restore to keep the trials so far"
+            blocks = set(row)
+            # If no block has failed twice, the others may only be slower to fail.
+            if self._rows.find_failed_blocks() != self._used_blocks and len(blocks) < len(row):
+                names = f"block{'s' * (len(blocks) > 1)} {', '.join(map(str, sorted(blocks)))}"
+                advice = f"they ran only on {names}, so a host or a GPU there may be broken; {advice}"
+            self.gave_up = f"{problem}; {advice}"
             self._halt(problem)
-
-    def _advise_after_failures(self, row: Sequence[int]) -> str:
-        """How to go on after too many failures; `row` has the block of each."""
-        advice = f"to go on past such trials, allow more than --max-failures {self.limits.failures}"
-        if self.has_journal:
-            advice += ", and give --opt-restore to keep the trials so far"
-        blocks = set(row)
-        # If no block has failed twice, the others may only be slower to fail.
-        if self._rows.find_failed_blocks() == self._used_blocks or len(blocks) == len(row):
-            return advice
-        names = f"block{'s' * (len(blocks) > 1)} {', '.join(map(str, sorted(blocks)))}"
-        return f"they ran only on {names}, so a host or a GPU there may be broken; {advice}"
 
     def _mark_ended(self, number: int) -> None:
         if number not in self._ended_set:
@@ -488,19 +475,15 @@ class Search:
             trial.number, trial.parameters, trial.after, None, is_unfinished=is_unfinished, epochs=trial.epochs
         )
         if has_result(trial, self.figure):
-            costs = self.figure.costs(self._extrapolate_time(trial))
+            values = self.figure.name_values(trial.values)
+            is_cut_short = trial.status is not Status.DONE and 0 < trial.epochs < self.pruner.epochs < UNKNOWN_EPOCHS
+            if self.figure.others and SECONDS in values and is_cut_short:  # being pruned must not make it look fast
+                values[SECONDS] *= self.pruner.epochs / trial.epochs
+            costs = self.figure.costs(tuple(values.values()))
             observation = replace(observation, cost=costs[0], other_costs=costs[1:])
         self._observations[trial.number] = observation
         if trial.status is Status.DONE:
             self._done_front = find_front([*self._done_front, trial], self.figure)
-
-    def _extrapolate_time(self, trial: Trial) -> Values:
-        """A trial's values with the seconds of a whole training, so that being pruned does not make it look fast."""
-        values = self.figure.name_values(trial.values)
-        is_cut_short = trial.status is not Status.DONE and 0 < trial.epochs < self.pruner.epochs < UNKNOWN_EPOCHS
-        if self.figure.others and SECONDS in values and is_cut_short:
-            values[SECONDS] *= self.pruner.epochs / trial.epochs
-        return tuple(values.values())
 
     @property
     def running(self) -> list[int]:
@@ -537,7 +520,8 @@ class Search:
             they ran.
         """
         self.stretches += stretches
-        trials = [replace(trial, status=Status.RUNNING) if _has_met_full_disk(trial) else trial for trial in trials]
+        to_repeat = {one.number for one in trials if one.status is Status.FAILED and names_full_disk(one.reason or "")}
+        trials = [replace(trial, status=Status.RUNNING) if trial.number in to_repeat else trial for trial in trials]
         for trial in sorted(trials, key=lambda trial: trial.number):
             self.trials[trial.number] = trial
             self._index_result(trial)
@@ -564,9 +548,8 @@ class Search:
         If it `has_cause` in a trial that hung, the others are not suspected.
         """
         if trial.reason == OVERDUE:
-            return replace(
-                trial.with_values(()), status=Status.FAILED, reason="the job died as it hung (--trial-timeout)"
-            )
+            reason = "the job died as it hung (--trial-timeout)"
+            return replace(trial.with_values(()), status=Status.FAILED, reason=reason)
         if self.halts:
             return replace(trial, status=Status.PRUNED, reason=self.closing)
         if trial.reason is not None:
@@ -579,10 +562,6 @@ class Search:
         return replace(trial, status=Status.FAILED, reason=f"the job died {trial.deaths} times while it trained")
 
 
-def _has_met_full_disk(trial: Trial) -> bool:
-    return trial.status is Status.FAILED and names_full_disk(trial.reason or "")
-
-
 def _choose_finalist(
     trials: Collection[Trial], tried: Collection[int], objective: FigureOfMerit, busy: Collection[int], is_late: bool
 ) -> Trial | None:
@@ -592,15 +571,11 @@ def _choose_finalist(
     trial qualifies only if it is on the front of all trials at its last epoch.
 
     Args:
-        trials: All trials of the search.
         tried: The numbers of earlier finalists.
-        objective: The objectives.
         busy: The finalists that blocks are working on.
         is_late: Whether the search's time is up. A trial then has to lead in the first objective.
     """
-    lost = {
-        trial.number for trial in trials if trial.number in tried and trial.status in (Status.FAILED, Status.PRUNED)
-    }
+    lost = {one.number for one in trials if one.number in tried and one.status in (Status.FAILED, Status.PRUNED)}
     if len(lost) >= _MAX_LOST_FINALISTS:
         return None
     viable = [trial for trial in trials if trial.number not in lost and _is_viable(trial, objective)]

@@ -74,9 +74,8 @@ class Space:
         """The values that the condition of `name` allows for `parent`: one is given, or a list of them."""
         dimension = self.by_name.get(parent)
         if dimension is None:
-            raise OptionsError(
-                f"{name}: its condition names {parent}, which is not searched: add it, or drop the condition"
-            )
+            fix = "add it, or drop the condition"
+            raise OptionsError(f"{name}: its condition names {parent}, which is not searched: {fix}")
         if isinstance(dimension, Real) or (dimension.size or 0) > MAX_BRANCHES:
             raise OptionsError(f"{name}: {parent} has too many values for a condition: make it a list of choices")
         if isinstance(given, (list, tuple, range)):
@@ -178,12 +177,9 @@ class Space:
         previous = {dimension["name"]: dimension for dimension in recorded}
         differences = [f"{name} is new" for name in current if name not in previous]
         differences += [f"{name} is gone" for name in previous if name not in current]
-        differences += [
-            change
-            for name in current
-            if name in previous
-            for change in _describe_changes(current[name], previous[name])
-        ]
+        for name in current:
+            if name in previous:
+                differences += _describe_changes(current[name], previous[name])
         if not differences and list(current) != list(previous):
             differences = [f"the order is {', '.join(current)} (was {', '.join(previous)})"]
         return differences

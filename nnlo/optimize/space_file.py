@@ -68,9 +68,7 @@ def parse_space(descriptions: Mapping[str, Any]) -> Space:
 
 def space_from_json(recorded: Sequence[Mapping[str, Any]]) -> Space:
     """The search space from what `Space.recorded` returned."""
-    return parse_space(
-        {dimension["name"]: {key: dimension[key] for key in dimension if key != "name"} for dimension in recorded}
-    )
+    return parse_space({one["name"]: {key: one[key] for key in one if key != "name"} for one in recorded})
 
 
 def parse_dimension(name: str, description: Any) -> Dimension:

@@ -66,16 +66,12 @@ class _BlockArguments(Options):
 
 
 class FunctionSearchConfig:
-    """The search of a function, on one rank; see `nnlo.search` for the arguments.
+    """The search of a function, on one rank; see `nnlo.search` for the arguments. Creating it may raise OptionsError.
 
     Attributes:
         options: The checked keywords.
-        name: The name of the search.
-        folder: Its folder; None if it writes no files.
+        folder: None if the search writes no files.
         blocks: The division of the ranks; None for a search in one process.
-
-    Raises:
-        OptionsError: If the search cannot work.
     """
 
     def __init__(
@@ -90,7 +86,8 @@ class FunctionSearchConfig:
         self._output = output = build_options(OutputArguments, options)
         if options.keys() & {"log_level", "log_file"}:
             configure_logging(output.level, output.log_file, launched_rank())
-        self._function_name = _name_function(function)
+        name = getattr(getattr(function, "func", function), "__name__", "")
+        self._function_name = name if name.isidentifier() else "objective"
         self.name = "_".join(filter(None, (self._function_name, output.trial_name, "search")))
         self.folder: Path | None = None
         if options.keys() & {"checkpoint", "output"}:
@@ -186,11 +183,6 @@ def _divide_ranks(comm: Any, block_size: int) -> Blocks | None:
     if block_size > 1 and os.environ.get(ULFM_VARIABLE) == "1":
         refuse(FUNCTION_ULFM)
     return Blocks.of(comm.size, block_size)
-
-
-def _name_function(function: Callable[..., Any]) -> str:
-    name = getattr(getattr(function, "func", function), "__name__", "")
-    return name if name.isidentifier() else "objective"
 
 
 def run_function_search(

@@ -31,17 +31,11 @@ _DEADLOCK_SECONDS = 2.0
 
 
 class Figures(NamedTuple):
-    """The numbers that a trial's function has reported or returned.
+    """The numbers that a trial's function has reported or returned."""
 
-    Attributes:
-        values: The value of each objective.
-        given: The values of the objectives that the function has to give itself.
-        metrics: All numbers that have names.
-    """
-
-    values: Values
-    given: Values
-    metrics: dict[str, float]
+    values: Values  # of each objective
+    given: Values  # of the objectives that the function has to give itself
+    metrics: dict[str, float]  # all numbers that have names
 
 
 def choose_pruned_class() -> type[TrialPruned]:
@@ -58,11 +52,6 @@ class Reports:
         link: The connection to the dispatcher on the first rank, None on the others.
         call: The connection to the other ranks of the block, if there are any.
         after_report: Called after each report; it may raise.
-
-    Attributes:
-        began: The `running_time` at which the function was called; the caller sets it.
-        figures: What this rank has reported.
-        is_stopped: Whether this rank has been told to stop.
     """
 
     def __init__(
@@ -73,7 +62,7 @@ class Reports:
         after_report: Callable[[], None],
     ) -> None:
         self._names = names
-        self.began = 0.0
+        self.began = 0.0  # the `running_time` at which the function was called; the caller sets it
         self._link = link
         self._call = call
         self._after_report = after_report
@@ -81,13 +70,30 @@ class Reports:
         self._awaited_since = math.inf
         self._is_released = False
         self.figures: list[Figures] = []
-        self.is_stopped = False
+        self.is_stopped = False  # whether this rank has been told to stop
         if call is not None and link is not None:
             call.on_wait.append(self._release_if_deadlocked)
 
     def read(self, given: Any, subject: str) -> Figures:
-        """The figures that the function reports or returns now. Raises OptionsError, which begins with `subject`."""
-        return _read_figures(given, self._names, running_time() - self.began, subject)
+        """Read what the function reports or returns now: a number for each objective, or a dict of numbers.
+
+        Of several objectives, it may leave out the one named seconds, which then gets the time so far.
+        For anything else, raises OptionsError, which begins with `subject`.
+        """
+        names = self._names
+        seconds = running_time() - self.began
+        required = [name for name in names if name != SECONDS] or names
+        if isinstance(given, Mapping):
+            numbers = select_numbers(given, subject)
+        else:
+            numbers = _name_numbers(given, names, required, subject)
+        if missing := [name for name in required if name not in numbers]:
+            lacks = "" if missing == [UNNAMED] else f", but not {missing[0]}"
+            fix = "name one of them with figure_of_merit=" if len(names) == 1 else "give all that objectives= names"
+            raise OptionsError(f"{subject} the numbers {list(numbers)}{lacks}: {fix}")
+        values = {name: numbers.get(name, seconds) for name in names}
+        metrics = numbers | values if isinstance(given, Mapping) or len(names) > 1 else {}
+        return Figures(tuple(values.values()), tuple(numbers[name] for name in required), metrics)
 
     def add(self, value: Any, step: int | None) -> None:
         """See `Trial.report`."""
@@ -139,28 +145,6 @@ class Reports:
         if self._call is not None and self._link is not None and not self._is_released:
             self._is_released = True
             self._call.post(self._call.others, _JUDGED, math.inf)
-
-
-def _read_figures(given: Any, names: Sequence[str], seconds: float, subject: str) -> Figures:
-    """Read what a function reports or returns: a number for each of the objectives `names`, or a dict of numbers.
-
-    Of several objectives, the function may leave out the objective named seconds, which then gets `seconds`.
-
-    Raises:
-        OptionsError: For anything else. Its message begins with `subject`.
-    """
-    required = [name for name in names if name != SECONDS] or names
-    if isinstance(given, Mapping):
-        numbers = select_numbers(given, subject)
-    else:
-        numbers = _name_numbers(given, names, required, subject)
-    if missing := [name for name in required if name not in numbers]:
-        lacks = "" if missing == [UNNAMED] else f", but not {missing[0]}"
-        fix = "name one of them with figure_of_merit=" if len(names) == 1 else "give all that objectives= names"
-        raise OptionsError(f"{subject} the numbers {list(numbers)}{lacks}: {fix}")
-    values = {name: numbers.get(name, seconds) for name in names}
-    metrics = numbers | values if isinstance(given, Mapping) or len(names) > 1 else {}
-    return Figures(tuple(values.values()), tuple(numbers[name] for name in required), metrics)
 
 
 def _name_numbers(given: Any, names: Sequence[str], required: Sequence[str], subject: str) -> dict[str, float]:

@@ -57,11 +57,8 @@ class FunctionTrainer(TrialTrainer):
     """Runs the trials of a search of a function, on one rank.
 
     Args:
-        function: Does the work of a trial.
         end_runs: Creates a context that ends the runs of `nnlo.init` that the function leaves open.
-        plan: The search.
         block: The communicator of the block; None if this process is alone in it.
-        device: The device of this rank.
         shares_gpu: Whether another rank has the same GPU.
         folder: Holds the folders of the trials.
         seed: The seed from which every trial starts.
@@ -170,15 +167,9 @@ class TrialInterrupted(BaseException):
 
 
 class Interrupter:
-    """Calls a function, and raises TrialInterrupted within it when it is due to end.
+    """Calls a function, and raises TrialInterrupted within it after `seconds`, or when a signal ends the job.
 
-    Args:
-        seconds: The time that the function may take.
-        signals: The signals that end the job.
-        may_end_job: Whether to end the process if the function cannot be interrupted, as the search can be resumed.
-
-    Attributes:
-        has_interrupted: Whether TrialInterrupted has been raised.
+    With `may_end_job`, it ends the process if the function cannot be interrupted, as the search can be resumed.
     """
 
     def __init__(self, seconds: float, signals: SignalCatcher, may_end_job: bool) -> None:
@@ -317,7 +308,11 @@ def conclude(endings: Sequence[_RankEnding], verdict: EpochVerdict, objective: F
         return TrialOutcome(Status.RUNNING, reason=verdict.reason)
     if signals := [ending.signal for ending in endings if ending.signal]:
         return TrialOutcome(Status.RUNNING, reason=signals[0])
-    if failure := _describe_failures(endings):
+    failure = first.failure
+    if any(ending.failure != failure for ending in endings):
+        by_rank = (f"rank {rank} of the block: {one.failure}" for rank, one in enumerate(endings) if one.failure)
+        failure = "; ".join(by_rank)
+    if failure:
         return TrialOutcome(Status.FAILED, reason=failure)
     if verdict.decision is EpochDecision.STOP:
         return TrialOutcome(Status.PRUNED, reason=verdict.reason)
@@ -330,18 +325,7 @@ def conclude(endings: Sequence[_RankEnding], verdict: EpochVerdict, objective: F
     if abortions := [ending.abortion for ending in endings if ending.abortion]:
         return TrialOutcome(Status.FAILED, reason="; ".join(dict.fromkeys(abortions)))
     _compare_ranks(endings)
-    return _conclude_complete(endings, objective)
-
-
-def _describe_failures(endings: Sequence[_RankEnding]) -> str | None:
-    """The exceptions of the ranks, each with its rank unless all ranks have the same exception."""
-    if len({ending.failure for ending in endings}) == 1:
-        return endings[0].failure
-    return "; ".join(f"rank {rank} of the block: {one.failure}" for rank, one in enumerate(endings) if one.failure)
-
-
-def _conclude_complete(endings: Sequence[_RankEnding], objective: FigureOfMerit) -> TrialOutcome:
-    reported = endings[0].reported
+    reported = first.reported
     returned = next((ending.returned for ending in endings if ending.returned), None)
     if returned is None and not reported:
         return TrialOutcome(Status.FAILED, reason="the function has no result: return a number, or call trial.report()")

@@ -73,8 +73,7 @@ def ticks_with_ends(dimension: Dimension, most: int) -> Ticks:
     ticks = ticks_of(dimension, most)
     if not isinstance(dimension, NumericRange):
         return ticks
-    low = dimension.low
-    high = dimension.high
+    low, high = dimension.low, dimension.high
     return add_end_ticks([(dimension.to_unit(end), format_tick(end, low, high)) for end in (low, high)], ticks)
 
 
@@ -174,7 +173,10 @@ class MetricScale(NamedTuple):
         limit = _outlier_limit(costs)
         inliers = [value for value, cost in zip(values, costs, strict=True) if cost <= limit]
         inliers += shown
-        low, high = _widen_if_equal(min(inliers), max(inliers))
+        low, high = min(inliers), max(inliers)
+        if low == high:
+            half = abs(low) / 2 or 0.5
+            low, high = low - half, high + half
         return cls(low, high, larger_is_worse and _is_wide(inliers), larger_is_worse)
 
     def place(self, value: float) -> float:
@@ -233,11 +235,3 @@ def _outlier_limit(costs: Sequence[float]) -> float:
     best = min(costs)
     third = sorted(costs)[3 * len(costs) // 4]
     return third + FENCE * (third - best) if len(costs) >= MIN_VALUES_FOR_OUTLIERS and third > best else math.inf
-
-
-def _widen_if_equal(low: float, high: float) -> tuple[float, float]:
-    """The ends of the range, moved apart if they are equal."""
-    if low < high:
-        return low, high
-    half = abs(low) / 2 or 0.5
-    return low - half, high + half

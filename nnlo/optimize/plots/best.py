@@ -25,7 +25,11 @@ def draw(figure: Figure, view: View) -> None:
     panel = figure.subplots()
     unit, name = view.time_axis
     draw_dots(panel, view, {number: seconds / unit for number, seconds in view.end_times.items()})
-    if steps := _best_so_far(view):
+    steps: list[tuple[float, float]] = []  # (seconds, value) of each trial that was better than all before it
+    for number in sorted(view.completed, key=lambda number: (view.end_times[number], number)):
+        if not steps or view.merit.better(view.completed[number], steps[-1][1]):
+            steps.append((view.end_times[number], view.completed[number]))
+    if steps:
         label = "best so far" if len(view.completed) == len(view.scored) else "best so far of those done"
         times, values = zip(*[*steps, (view.seconds, steps[-1][1])], strict=True)
         panel.step([time / unit for time in times], values, where="post", color=INK, label=label)
@@ -39,12 +43,3 @@ def draw(figure: Figure, view: View) -> None:
     panel.set_xlabel(name)
     panel.set_ylabel(wrap_label(view.merit.name))
     add_legend(figure)
-
-
-def _best_so_far(view: View) -> list[tuple[float, float]]:
-    """(seconds, metric value) of each trial that was better than all before it, in the order of time."""
-    steps: list[tuple[float, float]] = []
-    for number in sorted(view.completed, key=lambda number: (view.end_times[number], number)):
-        if not steps or view.merit.better(view.completed[number], steps[-1][1]):
-            steps.append((view.end_times[number], view.completed[number]))
-    return steps

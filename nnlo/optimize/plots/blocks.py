@@ -11,7 +11,6 @@ from nnlo.optimize.trial import BusyInterval, Status
 from nnlo.text.formatting import format_percent, pluralize
 
 if TYPE_CHECKING:
-    from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
 WIDTH = 9.2
@@ -30,9 +29,8 @@ def title(view: View) -> str:
     """
     count = len(_block_rows(view))
     began = min(interval.began for interval in view.stretches)
-    share = format_percent(
-        sum(interval.ended - interval.began for interval in view.stretches), count * (view.seconds - began)
-    )
+    busy = sum(interval.ended - interval.began for interval in view.stretches)
+    share = format_percent(busy, count * (view.seconds - began))
     use = f"in use {share} of the time"
     if view.training_ranks is not None:
         workers, ranks = view.training_ranks
@@ -52,47 +50,33 @@ def _block_rows(view: View) -> dict[int, int]:
 
 def draw(figure: Figure, view: View) -> None:
     panel = figure.subplots()
-    blocks = _block_rows(view)
+    rows = _block_rows(view)
     unit, name = view.time_axis
-    last = _find_last_intervals(view)
+    # The last interval of a trial has its present status: a paused trial may have been pruned since.
+    by_trial = {interval.trial: interval for interval in sorted(view.stretches, key=lambda interval: interval.ended)}
+    last = {by_trial[trial.number]: trial.status for trial in view.tried if trial.number in by_trial}
+
+    def draw_bars(bars: Sequence[BusyInterval], color: str, label: str) -> None:
+        if bars:
+            starts = [bar.began / unit for bar in bars]
+            widths = [(bar.ended - bar.began) / unit for bar in bars]
+            ys = [rows[bar.block] for bar in bars]
+            panel.barh(ys, widths, 0.8, starts, color=color, edgecolor="white", linewidth=0.6, label=label)
+
     for status, style in STATUS_STYLES.items():
         bars = [interval for interval in last if last[interval] is status]
-        _draw_bars(panel, view, bars, style.color, f"{status} ({len(bars)})")
-    _draw_bars(panel, view, [one for one in view.stretches if one not in last], CONTINUED_COLOR, "continued later")
-    is_crowded = len(blocks) > MANY_BLOCKS
-    _label_bars(panel, view, 6.5 if is_crowded else 8)
-    panel.set(xlim=(0, view.seconds / unit or 1), ylim=(len(blocks) - 0.4, -0.6), xlabel=name)
-    panel.set_yticks(range(len(blocks)), [f"block {block}" for block in blocks], fontsize=7 if is_crowded else 9.5)
-    panel.grid(False, axis="y")
-    add_legend(figure)
-
-
-def _find_last_intervals(view: View) -> dict[BusyInterval, Status]:
-    """The last interval of each trial that is not running, with its present status: a paused one may be pruned."""
-    last = {interval.trial: interval for interval in sorted(view.stretches, key=lambda interval: interval.ended)}
-    return {last[trial.number]: trial.status for trial in view.tried if trial.number in last}
-
-
-def _draw_bars(panel: Axes, view: View, bars: Sequence[BusyInterval], color: str, label: str) -> None:
-    if not bars:
-        return
-    unit, _ = view.time_axis
-    row_of = _block_rows(view)
-    rows = [row_of[bar.block] for bar in bars]
-    starts = [bar.began / unit for bar in bars]
-    widths = [(bar.ended - bar.began) / unit for bar in bars]
-    panel.barh(rows, widths, 0.8, starts, color=color, edgecolor="white", linewidth=0.6, label=label)
-
-
-def _label_bars(panel: Axes, view: View, size: float) -> None:
-    """Write the trial's number into each bar that is wide enough."""
-    unit, _ = view.time_axis
-    rows = _block_rows(view)
-    last = _find_last_intervals(view)
-    for interval in view.stretches:
+        draw_bars(bars, style.color, f"{status} ({len(bars)})")
+    draw_bars([one for one in view.stretches if one not in last], CONTINUED_COLOR, "continued later")
+    is_crowded = len(rows) > MANY_BLOCKS
+    size = 6.5 if is_crowded else 8
+    for interval in view.stretches:  # write the trial's number into each bar that is wide enough
         text = str(interval.trial)
         width = WIDTH * (interval.ended - interval.began) / (view.seconds or 1)
         if width > LETTER_INCHES * (len(text) + 0.6):
             color = "white" if last.get(interval) in DARK else INK
             middle = (interval.began + interval.ended) / 2 / unit
             panel.text(middle, rows[interval.block], text, ha="center", va="center_baseline", size=size, color=color)
+    panel.set(xlim=(0, view.seconds / unit or 1), ylim=(len(rows) - 0.4, -0.6), xlabel=name)
+    panel.set_yticks(range(len(rows)), [f"block {block}" for block in rows], fontsize=7 if is_crowded else 9.5)
+    panel.grid(False, axis="y")
+    add_legend(figure)

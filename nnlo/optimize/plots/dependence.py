@@ -114,8 +114,11 @@ def draw(figure: Figure, view: View) -> None:
     for index, dimension in enumerate(dimensions):
         _draw_panel(panels[index], view, dimension)
         panels[index].set_title(titles[index])
-        if dimension.name in curves:
-            _draw_dependence(panels[index], dimension, curves[dimension.name])
+        if curve := curves.get(dimension.name):
+            style = "_" if isinstance(dimension, Categorical) else "-"  # a short bar per choice, as they have no order
+            length = min(22.0, TOTAL_BAR_LENGTH / len(curve.places))
+            label = "partial dependence, by a model of all trials"
+            panels[index].plot(*curve, style, color=INK, ms=length, mew=2, label=label, zorder=5)
     for panel in panels[len(dimensions) :]:
         panel.set_visible(False)
     for panel in panels[:: _grid_shape(view)[1]]:
@@ -135,19 +138,10 @@ def _draw_panel(panel: Axes, view: View, dimension: Dimension) -> None:
         draw_ring(panel, places[best], view.scored[best], view.best_label)
     ticks = ticks_of(dimension, MAX_CHOICES if isinstance(dimension, Categorical) else MAX_TICKS)
     panel.set_xticks([place for place, _ in ticks], [text for _, text in ticks])
-    crowded = sum(len(text) + 1 for _, text in ticks) > MAX_LABEL_LETTERS
     rotation = 0
-    if crowded:
+    if sum(len(text) + 1 for _, text in ticks) > MAX_LABEL_LETTERS:
         rotation = 90 if len(ticks) > 6 else 30
     panel.tick_params(axis="x", labelsize=8.5, rotation=rotation)
     panel.set_xlim(-0.04, 1.04)
     if len(trials) < len(view.tried):
         panel.set_xlabel(f"used by {len(trials)} of {len(view.tried)} trials")
-
-
-def _draw_dependence(panel: Axes, dimension: Dimension, curve: PartialDependence) -> None:
-    """Draw a line, or for a categorical dimension a short bar per choice, since choices have no order."""
-    label = "partial dependence, by a model of all trials"
-    is_categorical = isinstance(dimension, Categorical)
-    length = min(22.0, TOTAL_BAR_LENGTH / len(curve.places))
-    panel.plot(*curve, "_" if is_categorical else "-", color=INK, ms=length, mew=2, label=label, zorder=5)

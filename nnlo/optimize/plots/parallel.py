@@ -70,8 +70,10 @@ def draw(figure: Figure, view: View) -> None:
             bottom = UNUSED
         _draw_axis(panel, x, ticks, x - GAP_INCHES * inch, "right")
     if view.scored:
-        _draw_color_scale(panel, view, STRIP_INCHES * inch)
-        x = len(view.dimensions)
+        x = len(view.dimensions)  # beside the last axis is the color scale of the lines
+        shades = [[_badness(view, (row + 0.5) / SHADES)] for row in range(SHADES)]
+        edges = [row / SHADES for row in range(SHADES + 1)]
+        panel.pcolormesh([x, x + STRIP_INCHES * inch], edges, shades, cmap="viridis", vmin=0, vmax=1, rasterized=True)
         _draw_axis(panel, x, _metric_ticks(view), x + (STRIP_INCHES + GAP_INCHES) * inch, "left")
     slant: dict[str, Any] = {"rotation": 20, "ha": "left"} if _has_slanted_names(view) else {}
     panel.xaxis.tick_top()
@@ -149,14 +151,6 @@ def _draw_axis(panel: Axes, x: float, ticks: Ticks, label_x: float, align: str) 
     panel.vlines(x, 0, 1, color="0.3", linewidth=1, zorder=4)
     for place, text in ticks:
         panel.text(label_x, place, text, ha=align, va="center", fontsize=8, color=INK, bbox=box, zorder=5)
-
-
-def _draw_color_scale(panel: Axes, view: View, width: float) -> None:
-    """Draw the color scale of the lines beside the last axis."""
-    x = len(view.dimensions)
-    shades = [[_badness(view, (row + 0.5) / SHADES)] for row in range(SHADES)]
-    edges = [row / SHADES for row in range(SHADES + 1)]
-    panel.pcolormesh([x, x + width], edges, shades, cmap="viridis", vmin=0, vmax=1, rasterized=True)
 
 
 def _metric_ticks(view: View) -> Ticks:

@@ -42,12 +42,6 @@ def group_by_status(view: View) -> dict[Status, list[Trial]]:
     return {status: trials for status, trials in groups.items() if trials}
 
 
-def _legend_label(status: Status, trials: Sequence[Trial]) -> str:
-    """The legend label of trials that are shown with this status."""
-    name = status if all(trial.status is status for trial in trials) else f"{status} or not finite"
-    return f"{name} ({len(trials)})"
-
-
 def draw_dots(panel: Axes, view: View, places: Mapping[int, float]) -> None:
     """Draw a dot for each trial at its metric value, and set up the vertical axis.
 
@@ -65,10 +59,10 @@ def draw_dots(panel: Axes, view: View, places: Mapping[int, float]) -> None:
             if trial.number in places
         }
         within = [point for number, point in points.items() if number not in outliers]
-        draw_marks(panel, within, marker, color, _legend_label(status, trials))
-        draw_marks(
-            panel, [point for number, point in points.items() if number in outliers], arrow, color, f"_{status}, beyond"
-        )
+        beyond = [point for number, point in points.items() if number in outliers]
+        name = status if all(trial.status is status for trial in trials) else f"{status} or not finite"
+        draw_marks(panel, within, marker, color, f"{name} ({len(trials)})")
+        draw_marks(panel, beyond, arrow, color, f"_{status}, beyond")
     if outliers:
         draw_marks(panel, [(math.nan, math.nan)], arrow, "0.5", f"worse than the axis shows ({len(outliers)})")
     scale.apply_to(panel, has_band=len(view.scored) - len(outliers) < len(view.tried))

@@ -26,7 +26,6 @@ class View:
         trials: The trials in their latest state.
         stretches: When each block worked on which trial, as far as that is known.
         space: The description of each dimension by name, as in a `--search-space` file.
-        merit: The metric that the search optimizes.
         name: The name of the search, for titles.
         training_ranks: How many ranks have trained, and how many the job had; None if that is not known.
     """

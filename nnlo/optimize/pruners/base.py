@@ -144,8 +144,6 @@ class Pruner(Generic[S]):
 
     Args:
         epochs: The length of a complete trial.
-        trials: The number of trials of the search.
-        settings: The pruner's own options.
 
     Attributes:
         can_pause: Whether the trials of the search can continue after a pause or an interruption.

@@ -5,7 +5,7 @@ Li et al. 2018 (arXiv 1603.06560), Algorithm 1. Trials are promoted once all hav
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import cycle, pairwise
 
@@ -59,22 +59,20 @@ class HyperbandPruner(Pruner[HyperbandOptions]):
     def __init__(self, epochs: int, trials: int, settings: HyperbandOptions) -> None:
         super().__init__(epochs, trials, settings)
         if epochs < settings.reduction:
-            raise OptionsError(
-                f"a trial of {epochs} epochs reaches no rung: give --epochs {settings.reduction} or more"
-            )
-        self.brackets = tuple(self._make_brackets())
-
-    def _make_brackets(self) -> Iterator[Bracket]:
-        eta = self.settings.reduction
+            fix = f"give --epochs {settings.reduction} or more"
+            raise OptionsError(f"a trial of {epochs} epochs reaches no rung: {fix}")
+        eta = settings.reduction
+        s_max = next(k for k in range(epochs) if eta ** (k + 1) > epochs)
+        brackets = []
         first = 0
-        s_max = _floor_log(self.epochs, eta)
         for s in cycle(range(s_max, -1, -1)):
-            if first >= self.trials:
-                return
+            if first >= trials:
+                break
             size = -(-(s_max + 1) * eta**s // (s + 1))
-            numbers = range(first, min(first + size, self.trials))
-            yield Bracket(numbers, tuple(self.epochs // eta**i for i in range(s, -1, -1)), eta)
+            numbers = range(first, min(first + size, trials))
+            brackets.append(Bracket(numbers, tuple(epochs // eta**i for i in range(s, -1, -1)), eta))
             first += size
+        self.brackets = tuple(brackets)
 
     def rungs_of(self, number: int) -> Sequence[int]:
         """A resumed search may have trials beyond the last bracket, which are not paused."""
@@ -97,8 +95,3 @@ class HyperbandPruner(Pruner[HyperbandOptions]):
             if len(selections) == len(bracket.rungs) - 1 and all(number in ended for number in finalists):
                 curves.settled.add(bracket.numbers)
         return None
-
-
-def _floor_log(number: int, base: int) -> int:
-    """The largest k with base^k <= number."""
-    return next(k for k in range(number) if base ** (k + 1) > number)

@@ -29,9 +29,8 @@ class StoppingAshaPruner(Pruner[AshaOptions]):
         self._rungs = AshaPruner(epochs, trials, settings).rungs
 
     def stops(self, number: int, curves: Curves) -> str | None:
-        if len(curves[number]) not in self._rungs[:-1]:
-            return None
-        if _is_behind(number, curves.keys(), curves, self.settings.reduction):
+        is_at_rung = len(curves[number]) in self._rungs[:-1]
+        if is_at_rung and _is_behind(number, curves.keys(), curves, self.settings.reduction):
             return self.describe_stop(curves[number], _BEHIND)
         return None
 

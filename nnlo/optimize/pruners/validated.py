@@ -14,11 +14,7 @@ from nnlo.optimize.pruners.median import MedianOptions
 
 
 class ValidatedEpochsPruner(Pruner[Any]):
-    """Runs a pruner as if trials had only their validated epochs: every `validation_freq`-th, and the last.
-
-    Raises:
-        OptionsError: If the validated epochs are too few for the pruner.
-    """
+    """Runs a pruner as if trials had only their validated epochs: every `validation_freq`-th, and the last."""
 
     def __init__(self, pruner: Pruner[Any], validation_freq: int) -> None:
         super().__init__(pruner.epochs, pruner.trials, pruner.settings)

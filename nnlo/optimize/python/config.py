@@ -110,11 +110,7 @@ class PythonTrialOptions(TrialOptions):
 
 
 class PythonSearchConfig(SearchConfig):
-    """The search that a call of `nnlo.search` describes, on one rank; see there for the arguments.
-
-    Raises:
-        OptionsError: If the search cannot work.
-    """
+    """The search that a call of `nnlo.search` describes, on one rank. Creating it may raise OptionsError."""
 
     def __init__(
         self,
@@ -184,7 +180,7 @@ class PythonSearchConfig(SearchConfig):
         self._is_compiled = False
         self._is_trained = False
         self._first_seed: int | None = None
-        self._model_summary: dict[str, Any] = {}
+        self._model_summary: dict[str, Any] = {}  # what a resumed search compares of the model
         for parameters in list_probe_points(self._given_space):
             point = self._fallbacks | self._given_space.decode(parameters)
             with suppress(Hung), self._trying_model(seconds):
@@ -219,7 +215,11 @@ class PythonSearchConfig(SearchConfig):
         self._is_of_keras = adapter_of(model).is_keras
         self._is_compiled = adapter_of(model).compiled.get("optimizer") is not None
         self._is_trained = bool(recall_training(model))
-        self._model_summary = _summarize_model(model)
+        summary: dict[str, Any] = {f"layer {number}": layer for number, layer in enumerate(list_layers(model))}
+        summary["the number of weights"] = sum(one.numel() for one in model.parameters() if not is_lazy(one))
+        for name, value in adapter_of(model).compiled.items():
+            summary[f"the {name} of compile()"] = _describe(value)
+        self._model_summary = summary
 
     # Where Python can give more than a command line.
 
@@ -321,10 +321,12 @@ class PythonSearchConfig(SearchConfig):
         self._data_state.restore()
 
     def _own_options(self, parameters: Parameters) -> dict[str, Any]:
-        """The options of a trial, with a Keras optimizer of its own."""
+        """The options of a trial, with a Keras optimizer of its own, since such an object serves only one model."""
         options = self.trial_options.build(parameters)
         for name in options.keys() & {"optimizer", "worker_optimizer"}:
-            options[name] = _renew_keras_optimizer(options[name])
+            if isinstance(options[name], WrappedOptimizer):
+                given = options[name].optimizer
+                options[name] = as_optimizer_function(type(given).from_config(given.get_config()))
         return options
 
     def _create_manager(self, comm: Any, parameters: Parameters, overrides: Mapping[str, Any]) -> MPIManager:
@@ -407,8 +409,10 @@ class PythonSearchConfig(SearchConfig):
         options = {name: _describe(self._options[name]) for name in super()._stored_options()}
         options |= _describe(self._fallbacks)
         for name, part in zip(("train_data", "val_data"), self._data, strict=True):
-            if isinstance(part, DataLoader):
-                options[name] = _summarize_loader(part)
+            if isinstance(part, DataLoader):  # what a resumed search compares of it, besides its samples
+                batches = part.batch_sampler
+                options[name] = {key: _describe(getattr(batches, key, None)) for key in ("batch_size", "drop_last")}
+                options[name]["sampler"] = type(getattr(batches, "sampler", batches)).__name__
         return options | {"model": self._model_summary}
 
 
@@ -419,37 +423,11 @@ def _as_list(value: Any) -> list[Any]:
     return list(value) if isinstance(value, list | tuple) else [value]
 
 
-def _renew_keras_optimizer(given: Any) -> Any:
-    """For an optimizer of Keras, which can serve one model only, a new one with its settings."""
-    if isinstance(given, WrappedOptimizer):
-        return as_optimizer_function(type(given.optimizer).from_config(given.optimizer.get_config()))
-    return given
-
-
 def _as_keras_loss(loss: Any) -> Any:
     """The loss if it means the same to Keras; else None. By name, nnlo's losses for classes take other labels."""
     if isinstance(loss, str):
         return loss if loss in LOSSES and not LOSSES[loss].classifies else None
     return loss if is_keras(loss, "Loss") or str(getattr(loss, "__module__", "")).startswith("keras.") else None
-
-
-def _summarize_model(model: nn.Module) -> dict[str, Any]:
-    """What a resumed search compares of the model."""
-    summary: dict[str, Any] = {f"layer {number}": layer for number, layer in enumerate(list_layers(model))}
-    summary["the number of weights"] = sum(weights.numel() for weights in model.parameters() if not is_lazy(weights))
-    for name, value in adapter_of(model).compiled.items():
-        summary[f"the {name} of compile()"] = _describe(value)
-    return summary
-
-
-def _summarize_loader(loader: DataLoader[Any]) -> dict[str, Any]:
-    """What a resumed search compares of a loader, besides its samples."""
-    batches = loader.batch_sampler
-    return {
-        "batch_size": _describe(getattr(batches, "batch_size", None)),
-        "drop_last": _describe(getattr(batches, "drop_last", None)),
-        "sampler": type(getattr(batches, "sampler", batches)).__name__,
-    }
 
 
 def _describe(value: Any) -> Any:
@@ -494,10 +472,7 @@ def _check_costs(costs: Any) -> dict[str, Any]:
 def translate_keywords(keywords: Mapping[str, Any], trials: int | None, default_figure: str) -> dict[str, Any]:
     """Translate the keywords of `nnlo.search` that OptimizationDriver has in another form.
 
-    `trials` becomes num_iterations, `direction` goes into the objectives, and seconds become text.
-
-    Raises:
-        OptionsError: For keywords that contradict each other.
+    `trials` becomes num_iterations, `direction` goes into the objectives, and seconds become text. Raises OptionsError.
     """
     options = dict(keywords)
     for name in ("search_space", "model"):

@@ -32,7 +32,6 @@ from nnlo.optimize.python.config import PythonSearchConfig
 from nnlo.optimize.python.spellings import add_spellings
 from nnlo.optimize.reporting.weights import FrontWeights
 from nnlo.optimize.results import find_front, list_metrics, name_columns, objective_cells
-from nnlo.optimize.space import Space
 from nnlo.optimize.trial import Parameters, Status, Trial
 from nnlo.roles.broadcast import broadcast_state
 from nnlo.runtime.rng import RngState
@@ -131,7 +130,12 @@ def run_to_result(
             findings = run_everywhere(world, partial(_share_findings, plan))
         else:
             findings = _collect_findings(plan)
-        vars(error)["result"] = replace(describe(findings), best_model=_try_build_model(build_best_model, findings))
+        result = describe(findings)
+        try:
+            result = replace(result, best_model=_build_model(build_best_model, findings))
+        except (Exception, KeyboardInterrupt) as later:  # which must not hide why the search has ended
+            LOG.warning("best_model cannot be built (%s), and is None: train best_params again", describe_error(later))
+        vars(error)["result"] = result
         raise
     findings = run_everywhere(world, partial(_share_findings, plan))
     try:
@@ -214,15 +218,6 @@ def _make_loader(build: ModelFactory, findings: _Findings, folder: Path | None) 
     return load
 
 
-def _try_build_model(build: ModelFactory | None, findings: _Findings) -> Any:
-    """The best model or None, without an error that would hide why the search has ended."""
-    try:
-        return _build_model(build, findings)
-    except (Exception, KeyboardInterrupt) as error:
-        LOG.warning("best_model cannot be built (%s), and is None: train best_params again", describe_error(error))
-        return None
-
-
 def _describe(
     plan: SearchPlan, build: ModelFactory | None, spell: Speller, function_files: Path | None, findings: _Findings
 ) -> SearchResult:
@@ -234,7 +229,11 @@ def _describe(
     rows = {}
     for trial in trials:
         cells = objective_cells(trial.values, plan.objective, trial.number in front)
-        row = _make_row(trial, cells, space, spell, metrics)
+        fixed = {"trial": trial.number, "status": str(trial.status), "value": trial.figure, "spread": trial.spread}
+        fixed |= {"epochs": trial.epochs, "seconds": trial.seconds, "reason": trial.reason, **cells}
+        parameters = spell({name: trial.parameters.get(name) for name in space.names})
+        values = [*fixed.values(), *parameters.values(), *map(trial.metrics.get, metrics)]
+        row = dict(zip(name_columns(fixed, parameters, metrics), values, strict=True))
         rows[trial.number] = add_spellings(row, space) if function_files else row
     if not front:
         return SearchResult({}, math.nan, None, list(rows.values()))
@@ -250,25 +249,6 @@ def _describe(
         best_trials=[rows[number] for number in front],
         _load=_make_loader(build, findings, plan.folder) if build and len(front) > 1 else None,
     )
-
-
-def _make_row(
-    trial: Trial, objectives: Mapping[str, Any], space: Space, spell: Speller, metrics: Sequence[str]
-) -> dict[str, Any]:
-    """A trial as a flat dict."""
-    fixed = {
-        "trial": trial.number,
-        "status": str(trial.status),
-        "value": trial.figure,
-        "spread": trial.spread,
-        "epochs": trial.epochs,
-        "seconds": trial.seconds,
-        "reason": trial.reason,
-        **objectives,
-    }
-    parameters = spell({name: trial.parameters.get(name) for name in space.names})
-    values = [*fixed.values(), *parameters.values(), *map(trial.metrics.get, metrics)]
-    return dict(zip(name_columns(fixed, parameters, metrics), values, strict=True))
 
 
 def run_python_search(

@@ -23,28 +23,17 @@ from nnlo.text.formatting import format_metric_short, pluralize
 
 
 class TrialCounts(NamedTuple):
-    """The numbers of trials that have ended (among them those pruned and failed) and that are running.
-
-    Attributes:
-        best: The number and the metric value of the best trial.
-    """
+    """The numbers of trials that have ended (among them those pruned and failed) and that are running."""
 
     ended: int
     running: int
     pruned: int = 0
     failed: int = 0
-    best: tuple[int, float] | None = None
+    best: tuple[int, float] | None = None  # the number and the metric value of the best trial
 
 
 class SearchProgress:
-    """Shows the counts of a search, its best metric value and the remaining time.
-
-    Args:
-        trials: The number of trials of the whole search.
-        before: The trials that had ended before the search was resumed.
-        stream: Where to write; stderr by default.
-        clock: Returns the time in seconds.
-    """
+    """Shows the counts of a search, its best value and the remaining time; `before` trials ended before a resume."""
 
     def __init__(
         self,
@@ -67,7 +56,9 @@ class SearchProgress:
         """Update the bar, or write a line if the last one is at least LINE_SECONDS old or all trials have ended."""
         now = self._clock()
         head = f"{counts.ended}/{self.trials} trials"
-        text = self._status_text(counts, now)
+        parts = [] if counts.best is None else [f"best {format_metric_short(counts.best[1])} (#{counts.best[0]})"]
+        parts += [f"running {counts.running}", f"pruned {counts.pruned}", f"failed {counts.failed}"]
+        text = "  ".join([*parts, self._time_text(counts.ended, now - self._start_time)])
         self._last_line = f"{head}  {text}"
         if self._bar is not None:
             self._bar.show(head, text, counts.ended)
@@ -95,11 +86,6 @@ class SearchProgress:
             self._bar.print(self._last_line)
             self._bar.close()
             self._bar = None
-
-    def _status_text(self, counts: TrialCounts, now: float) -> str:
-        parts = [] if counts.best is None else [f"best {format_metric_short(counts.best[1])} (#{counts.best[0]})"]
-        parts += [f"running {counts.running}", f"pruned {counts.pruned}", f"failed {counts.failed}"]
-        return "  ".join([*parts, self._time_text(counts.ended, now - self._start_time)])
 
     def _time_text(self, ended: int, elapsed: float) -> str:
         """The remaining time at the average rate so far, or the total time once all trials have ended."""

@@ -48,11 +48,11 @@ class SearchReporter(SearchObserver):
     files: SearchFiles | None
     verbose: bool
     export: Callable[[Trial], None] | None = None
-    keeps_weights = False
+    keeps_weights: bool = False
     tracker: SearchTracker | None = None
 
     def __post_init__(self) -> None:
-        self.needs_weights = self.files is not None
+        self.needs_weights = self.files is not None or self.keeps_weights
         self.weights: dict[int, tuple[Trial, PackedWeights]] = {}
         search = self.search
         self._restored = dict(search.trials)
@@ -121,8 +121,15 @@ class SearchReporter(SearchObserver):
                 self._progress.print(f"the space is exhausted: it has {pluralize(size, 'point')}")
             for remark in _describe_range_ends(self.search):
                 self._progress.print(remark)
-        if self._restored and len(self.search.trials) == len(self._restored):
-            _warn_of_used_timeout(self.search)
+        search = self.search
+        has_begun_none = self._restored and len(search.trials) == len(self._restored)
+        is_out_of_time = search.closing is not None and not search.halts
+        if has_begun_none and is_out_of_time and len(search.ended) < search.searcher.trials:
+            LOG.warning(
+                "no trial has begun, since --timeout is used up: it counts earlier jobs too, and the search has "
+                "taken %s: give a longer time, or drop it",
+                format_duration(search.clock()),
+            )
         if self.files is not None:
             self.files.finish(self.search)
 
@@ -144,16 +151,6 @@ class SearchReporter(SearchObserver):
         )
 
 
-def _warn_of_used_timeout(search: Search) -> None:
-    """Tell why a resumed search has begun no trial, if its time limit is the cause."""
-    if search.closing is not None and not search.halts and len(search.ended) < search.searcher.trials:
-        LOG.warning(
-            "no trial has begun, since --timeout is used up: it counts earlier jobs too, and the search has taken %s: "
-            "give a longer time, or drop it",
-            format_duration(search.clock()),
-        )
-
-
 def _warn_of_better_trial(search: Search) -> None:
     """Name the best trial that was cut short, if it is better than the winner, or is the winner."""
     objective = search.figure
@@ -164,9 +161,7 @@ def _warn_of_better_trial(search: Search) -> None:
     trial = rank_trials(cut_short, objective)[0]
     if trial is winner:
         comparison = "and wins since no trial is complete"
-    elif (
-        trial.status is not Status.FAILED and trial.figure is not None and objective.better(trial.figure, winner.figure)
-    ):
+    elif trial.status is not Status.FAILED and trial.values and objective.better(trial.values[0], winner.figure):
         comparison = f"better than the {winner.figure:.4g} of the winner, trial {winner.number}"
     else:
         return
@@ -235,7 +230,10 @@ class SearchTracker:
         self._reported: dict[int, Trial] = {}
         self._ended = 0
         shown = {key: value for key, value in settings.items() if key not in _FINGERPRINTS}
-        shown["space"] = {one["name"]: _describe_dimension(one) for one in settings["space"]}
+        shown["space"] = {
+            dimension["name"]: ", ".join(f"{key}={value}" for key, value in dimension.items() if key != "name")
+            for dimension in settings["space"]
+        }
         client.open(MAIN, name, "search", "trials", shown | {"trials": search.searcher.trials})
 
     def update(self) -> None:
@@ -263,17 +261,13 @@ class SearchTracker:
             self._client.log(key, epoch, metrics)
         if trial.status is Status.RUNNING:
             return
-        if trial.figure is not None:
-            self._log_result(key, trial, trial.figure)
+        if (value := trial.figure) is not None:  # log it with the metrics that have no curve
+            name = self._search.figure.name
+            self._client.log(key, trial.epochs, {**trial.metrics, name: value, "value": value})
+            if name == "value" and trial.figures and trial.figures[-1] != value:  # the curve has taken that step
+                self._client.log(key, trial.epochs + 1, {name: value})
         notes = {"reason": trial.reason, "spread": trial.spread, "metrics": trial.metrics}
         self._client.end(key, str(trial.status), notes)
-
-    def _log_result(self, key: str, trial: Trial, value: float) -> None:
-        """Log the value that counts, and the metrics that have no curve."""
-        name = self._search.figure.name
-        self._client.log(key, trial.epochs, {**trial.metrics, name: value, "value": value})
-        if name == "value" and trial.figures and trial.figures[-1] != value:  # the curve has taken that step
-            self._client.log(key, trial.epochs + 1, {name: value})
 
     def close(self, error: BaseException | None, files: Iterable[Path]) -> None:
         """End the runs of the search and of its unfinished trials; `error` is what has ended it, if anything."""
@@ -290,7 +284,3 @@ class SearchTracker:
             notes["best_trials"] = [trial.number for trial in search.front]
         self._client.end(MAIN, state, notes, files)
         self._client.close()
-
-
-def _describe_dimension(dimension: Mapping[str, Any]) -> str:
-    return ", ".join(f"{key}={value}" for key, value in dimension.items() if key != "name")

@@ -105,12 +105,8 @@ class Searcher(ABC):
     `ask` must depend only on the settings and on its arguments, so that a resumed search chooses the same points as an
     uninterrupted search. Any state that is kept between calls may only serve as a cache.
 
-    Args:
-        space: The search space.
-        seed: The seed of all random draws.
-        iterations: The value of `--num-iterations`.
-
     Attributes:
+        iterations: The value of `--num-iterations`.
         settings: For each of the searcher's own options, the keyword of the constructor that takes it.
         asks_ahead: Whether, with several blocks, the next point is chosen while all train, so that none waits for it.
         is_length_given: Whether the user has chosen `iterations`. If not, a grid is tried whole.
@@ -186,7 +182,6 @@ class Searcher(ABC):
         """Choose the point of a trial.
 
         Args:
-            number: The trial.
             ended: The trials with a result, in the order in which they ended, followed by the paused trials.
             running: The trials without a result, in the order of their numbers.
         """

@@ -87,9 +87,8 @@ class BayesianSearcher(Searcher):
     def __init__(self, space: Space, seed: int, iterations: int) -> None:
         super().__init__(space, seed, iterations)
         if len(space.names) > MAX_DIMENSIONS:
-            raise OptionsError(
-                f"--hyper-opt bayesian searches at most {MAX_DIMENSIONS} parameters, not {len(space.names)}"
-            )
+            count = len(space.names)
+            raise OptionsError(f"--hyper-opt bayesian searches at most {MAX_DIMENSIONS} parameters, not {count}")
         self.initial_points = min(INITIAL_POINTS, max(1, iterations // 2))
         self._design: list[list[float]] = []
         self._kernels: list[Any] = []

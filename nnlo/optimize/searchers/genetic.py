@@ -58,9 +58,7 @@ class GeneticSearcher(Searcher):
             raise OptionsError(f"--ga-populations must be at least 2, since a child has two parents, not {population}")
         self.population = population
         self._is_categorical = np.array([isinstance(dimension, Categorical) for dimension in space.dimensions])
-        self._sizes = np.array(
-            [dimension.size if isinstance(dimension, Categorical) else 1 for dimension in space.dimensions]
-        )
+        self._sizes = np.array([one.size if isinstance(one, Categorical) else 1 for one in space.dimensions])
 
     @property
     def trials(self) -> int:

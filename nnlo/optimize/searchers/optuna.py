@@ -18,6 +18,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import repeat
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -49,11 +50,7 @@ SAMPLERS: dict[str, Callable[[Any, int], Any]] = {
 
 @dataclass(frozen=True)
 class GivenSampler:
-    """A user's sampler object. It keeps its own seed.
-
-    Raises:
-        OptionsError: If the object is not a sampler of Optuna.
-    """
+    """A user's sampler object. It keeps its own seed. Raises OptionsError if it is not a sampler of Optuna."""
 
     sampler: object
 
@@ -110,13 +107,11 @@ class OptunaSearcher(Searcher):
         if sampler == "cmaes":
             _import_optional("cmaes")
         self._optuna.logging.set_verbosity(self._optuna.logging.WARNING)
-        self._samplers = sampler() if isinstance(sampler, GivenSampler) else self._make_samplers(sampler)
+        if isinstance(sampler, GivenSampler):
+            self._samplers = sampler()
+        else:  # a new sampler for each study
+            self._samplers = (SAMPLERS[sampler](self._optuna.samplers, seed % 2**32) for _ in repeat(None))
         self._study: _ReplayedStudy | None = None
-
-    def _make_samplers(self, name: str) -> Iterator[object]:
-        """A new sampler for each study."""
-        while True:
-            yield SAMPLERS[name](self._optuna.samplers, self.seed % 2**32)
 
     @property
     def trials(self) -> int:
@@ -144,17 +139,8 @@ class OptunaSearcher(Searcher):
         if self._study is None or self._study.seen != events[: len(self._study.seen)]:
             self._study = _ReplayedStudy(self._optuna, self.space, next(self._samplers), len(self.modes))
         tried = [replace(trial, parameters=self._round_steps(trial.parameters)) for trial in (*ended, *running)]
-        self._replay(self._study, events[len(self._study.seen) :], tried)
-        point = self._study.draw(number, self.first_points)
-        is_parallel = bool(running) or any(trial.after < trial.number for trial in ended)
-        if (is_parallel or self.space.size is not None) and number >= len(self.first_points):
-            point = self._replace_if_tried(number, point, tried)
-        self._study.register(Candidate(number, point, len(ended)))
-        return point
-
-    def _replay(self, study: _ReplayedStudy, events: Sequence[Candidate], tried: Sequence[Candidate]) -> None:
-        """Tell the study the events that it has not seen."""
-        for event in events:
+        study = self._study
+        for event in events[len(study.seen) :]:
             if isinstance(event, Observation):
                 study.tell(event)
                 continue
@@ -163,6 +149,12 @@ class OptunaSearcher(Searcher):
             else:
                 study.draw(event.number, self.first_points)
             study.register(event)
+        point = study.draw(number, self.first_points)
+        is_parallel = bool(running) or any(trial.after < trial.number for trial in ended)
+        if (is_parallel or self.space.size is not None) and number >= len(self.first_points):
+            point = self._replace_if_tried(number, point, tried)
+        study.register(Candidate(number, point, len(ended)))
+        return point
 
     def _replace_if_tried(self, number: int, point: Parameters, tried: Sequence[Candidate]) -> Parameters:
         """The point or, if one of the trials has it, a random one. Their steps must be rounded."""

@@ -113,12 +113,10 @@ class Surrogate:
     """Predicts the scalarized cost from one process for each objective, so that no kernel depends on the weights.
 
     Args:
-        space: The search space.
         kernels: The fitted kernel of each objective.
         units: The points with results.
         costs: Their costs (objectives, points).
         pending: The points of running trials, which count with the costs that the results predict there.
-        weights: The weight of each objective.
     """
 
     def __init__(

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from nnlo.errors import OptionsError
-from nnlo.logs import LOG, announce
+from nnlo.logs import LOG
 from nnlo.optimize.training.cross_validation import fold_groups
 from nnlo.options import build_options, flag_of
 from nnlo.text.formatting import pluralize
@@ -27,7 +27,6 @@ class Allocation:
 
     Attributes:
         name: The name of the model or the function.
-        blocks: The division of the ranks.
         workers: The ranks that do the `work`; None if only the trials know them.
         work: What the workers do, in words; `{s}` is the ending for a single worker.
         is_wasteful: Whether half of the ranks only serve, and the user has not asked for that.
@@ -56,11 +55,6 @@ class Allocation:
         if trials < self.blocks.count:
             parts.append(f"there are fewer trials than blocks, which leaves {self.blocks.count - trials} idle")
         return "; ".join(parts)
-
-    def announce(self, trials: int, verbose: bool) -> None:
-        """Write the first line of a search, and its warning if there is one."""
-        announce(self.describe(trials), verbose)
-        self.warn_of_waste()
 
     def warn_of_waste(self) -> None:
         if self.is_wasteful:

@@ -43,17 +43,10 @@ _loaded_losses: WeakKeyDictionary[ModelSpec, dict[str, Any]] = WeakKeyDictionary
 
 
 class FunctionArguments:
-    """The searched values that the functions of one trial take.
+    """The searched `values` that the functions of one trial take. Raises OptionsError if its loss cannot be loaded.
 
-    Args:
-        source: The model, with the functions of its file.
-        options: The trial's options.
-        values: The trial's hyperparameters.
-        unknown: The searched names that mean nothing to the model or to nnlo. Unless a function has an argument of
-            such a name, the functions with **kwargs get it.
-
-    Raises:
-        OptionsError: If a loss that is given as module:callable cannot be loaded.
+    `unknown` has the searched names that mean nothing to the model or to nnlo. Unless a function has an argument of
+    such a name, the functions with **kwargs get it.
     """
 
     def __init__(
@@ -127,18 +120,13 @@ def _list_functions(source: ModelSpec, options: Mapping[str, Any]) -> dict[str, 
     for role in FUNCTION_OPTIONS:
         given = options.get(role)
         if role == "loss" and isinstance(given, str) and ":" in given:
-            given = _load_loss(source, given)
+            losses = _loaded_losses.setdefault(source, {})  # so that its file is run once for the search
+            if given not in losses:
+                losses[given] = load_object(given, f"loss '{given}'", "callable", callable)
+            given = losses[given]
         if callable(given) and not (role in _OPTIMIZERS and inspect.isclass(_unwrap(given))):
             functions[role] = given
     return {role: function for role, function in functions.items() if function is not None}
-
-
-def _load_loss(source: ModelSpec, name: str) -> Any:
-    """The function or class of module:callable, whose file is run once for the search of `source`."""
-    losses = _loaded_losses.setdefault(source, {})
-    if name not in losses:
-        losses[name] = load_object(name, f"loss '{name}'", "callable", callable)
-    return losses[name]
 
 
 def _unwrap(function: Any) -> Any:

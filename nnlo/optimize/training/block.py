@@ -65,12 +65,12 @@ class BlockLink(DispatcherLink):
     ) -> EpochVerdict:
         if self.verdict.decision is EpochDecision.CONTINUE:
             report = {"epoch": epoch, "until": self.verdict.until, "value": value, "metrics": metrics}
-            await self._send({**report, "is_ending": is_ending})
+            await self.send({**report, "is_ending": is_ending})
             await self._receive_verdict()
         return self.verdict
 
     async def report_fold_epoch(self) -> None:
-        await self._send({"fold_epoch": True})
+        await self.send({"fold_epoch": True})
 
     async def poll_verdict(self) -> EpochVerdict:
         self._transport.progress()
@@ -78,35 +78,22 @@ class BlockLink(DispatcherLink):
             await self._receive_verdict()
         return self.verdict
 
-    async def receive_assignment(self) -> Mapping[str, Any] | None:
-        """Wait for the next assignment and return its fields; None when the search is over."""
-        message = await self._receive("assignment", "shutdown")
-        return message.get("assignment")
-
-    async def confirm_shutdown(self) -> None:
-        """Send the last message of this block."""
-        await self._send({"bye": True})
-
     async def report_outcome(self, outcome: TrialOutcome, weights: WeightsSerializer | None) -> None:
         """Report how the trial ended. The weights are serialised and sent only if the dispatcher asks for them."""
         if outcome.is_interrupted:  # the dispatcher does not answer, although a finished fold may have left weights
             weights = None
-        await self._send({"outcome": asdict(outcome), "has_weights": weights is not None})
-        if weights is not None and (await self._receive("send_weights"))["send_weights"]:
+        await self.send({"outcome": asdict(outcome), "has_weights": weights is not None})
+        if weights is not None and (await self.receive("send_weights"))["send_weights"]:
             await self._channel.send_tree(weights())
 
-    async def report_lost(self, reason: str) -> None:
-        """Report that this block cannot train any more."""
-        await self._send({"lost": reason})
-
-    async def _send(self, message: Mapping[str, Any]) -> None:
+    async def send(self, message: Mapping[str, Any]) -> None:
         await self._channel.send(json.dumps({**message, "warnings": self._warnings.take()}).encode())
 
     async def _receive_verdict(self) -> None:
-        decision, until, reason = (await self._receive("verdict"))["verdict"]
+        decision, until, reason = (await self.receive("verdict"))["verdict"]
         self.verdict = EpochVerdict(EpochDecision(decision), until, reason)
 
-    async def _receive(self, *keys: str) -> dict[str, Any]:
+    async def receive(self, *keys: str) -> dict[str, Any]:
         """Wait for a message with one of these keys. Others are obsolete: they crossed with one from this block."""
         while True:
             message: dict[str, Any] = json.loads(await self._channel.receive_all())
@@ -121,15 +108,9 @@ class TrialTrainer(ABC):
     async def train(
         self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None
     ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
-        """Train a trial. All ranks of the block call this.
+        """Train a trial. All ranks of the block, `group`, call this, and only the first has a `link`.
 
-        Args:
-            group: The ranks of the block.
-            assignment: The trial, and how far to train it.
-            link: The connection to the dispatcher on the first rank, None on the others.
-
-        Returns:
-            The outcome, and a function that serialises the weights if there are any. Only the first rank's count.
+        Returns the outcome, and a function that serialises the weights if there are any. Only the first rank's count.
         """
 
     async def run_trial(
@@ -174,13 +155,11 @@ class BlockRunner:
             if lost.peer == DISPATCHER:
                 raise
             if link:
-                await link.report_lost(lost.reason)
+                await link.send({"lost": lost.reason})
 
     async def _serve(self, group: Transport, link: BlockLink | None) -> None:
         while True:
-            received = None
-            if link:
-                received = await link.receive_assignment()
+            received = (await link.receive("assignment", "shutdown")).get("assignment") if link else None
             gathered = await all_gather_object(group, [received, [] if link else self._warnings.take()])
             fields = gathered[0][0]
             if link:
@@ -188,7 +167,7 @@ class BlockRunner:
                     self._warnings.admit(text)
             if fields is None:
                 if link:
-                    await link.confirm_shutdown()
+                    await link.send({"bye": True})
                 return
             with self._trainer.free_afterwards():
                 await self._run_trial(group, TrialAssignment(**fields), link)

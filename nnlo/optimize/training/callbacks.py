@@ -108,8 +108,6 @@ class ReportingCallback(WeightKeeper):
     """Reports each epoch's metric value to the dispatcher, and ends the training if the verdict says so.
 
     Args:
-        link: The connection to the dispatcher.
-        objective: The metric.
         known: The number of epochs that were reported before the training was resumed.
 
     Attributes:
@@ -151,20 +149,15 @@ class ReportingCallback(WeightKeeper):
             self.reported = self.ranked
         if is_new:
             metrics = measure_epoch(logs, self.manager.model, self._objective)
-            report = self._link.report_epoch(epoch + 1, self._objective.value_of(metrics), metrics, self._is_ending)
+            is_cut_short = self._has_verdict or self.manager.stop_reason == TIMED_OUT
+            is_ending = bool(self.manager.stop_training) and not is_cut_short  # by a rule or a callback
+            report = self._link.report_epoch(epoch + 1, self._objective.value_of(metrics), metrics, is_ending)
             self._apply(run_coroutine(report))
 
     def on_train_batch_end(self, batch: int, logs: Logs) -> None:
         if running_time() - self._last_poll > POLL_SECONDS:
             self._apply(run_coroutine(self._link.poll_verdict()))
             self._last_poll = running_time()
-
-    @property
-    def _is_ending(self) -> bool:
-        """Whether a rule or a callback has stopped the training, and not the search or its time limit."""
-        manager = self.manager
-        is_cut_short = self._has_verdict or manager.stop_reason == TIMED_OUT
-        return bool(manager.stop_training) and not is_cut_short
 
     def _apply(self, verdict: EpochVerdict) -> None:
         if verdict.decision is EpochDecision.CONTINUE:

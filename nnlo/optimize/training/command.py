@@ -34,10 +34,7 @@ def choose_final_weights(
 ) -> dict[str, Any]:
     """The options with which a single training ends with the weights of the epoch that counts in the search.
 
-    Args:
-        objective: What ranks the trials, and by which epoch.
-        training: The options that all trials share, with the model's defaults.
-        options: The options of the trial.
+    `training` has the options that all trials share, with the model's defaults, and `options` those of the trial.
     """
     rule = options.get("early_stopping", training.early_stopping)
     may_stop_early = bool(rule or options.get("callback"))
@@ -61,8 +58,6 @@ def build_trial_command(
     """The shell command that trains a trial again; if no flags can describe the trial, a command that says so.
 
     Args:
-        trial: The trial.
-        trial_options: Builds the options of the search's trials.
         stored: The user's options as plain values. Options that the trial does not read are left out.
         overrides: Options that the command has in any case.
         ranks: The number of ranks to start; None for one process without a launcher.
@@ -104,10 +99,8 @@ def build_command(parameters: Parameters, arguments: Mapping[str, Any], model_pa
     model_parameters = {name: value for name, value in parameters.items() if name in model_parameter_names}
     if model_parameters:
         model_params = options.get(MODEL_PARAMS) or {}
-        options[MODEL_PARAMS] = {
-            **(parse_params(model_params) if isinstance(model_params, str) else model_params),
-            **model_parameters,
-        }
+        given = parse_params(model_params) if isinstance(model_params, str) else model_params
+        options[MODEL_PARAMS] = {**given, **model_parameters}
     options = redact(options, mark=_mark_variable)
     line = shlex.join([PROG, *(word for name, value in options.items() for word in _option_words(name, value))])
     return re.sub(r"<secret (\w+)>", r"""'"${\1:?set it to the secret}"'""", line)  # each mark is in single quotes
@@ -141,18 +134,14 @@ def _accepts_none(name: str) -> bool:
 
 
 def _format_value(value: Any) -> str:
+    """A mapping is key=value,key=value if that is parsed to the same values, else a JSON object."""
     if isinstance(value, Mapping):
-        return _format_params(value)
+        exact = json.dumps(dict(value), ensure_ascii=False)
+        pairs = ",".join(f"{key}={item if isinstance(item, str) else json.dumps(item)}" for key, item in value.items())
+        try:
+            return pairs if parse_params(pairs) == value else exact
+        except OptionsError:
+            return exact
     if isinstance(value, (list, tuple)):
         return ",".join(value)
     return "none" if value is None else str(value)
-
-
-def _format_params(params: Mapping[str, Any]) -> str:
-    """key=value,key=value if that is parsed to the same values, else a JSON object."""
-    exact = json.dumps(dict(params), ensure_ascii=False)
-    pairs = ",".join(f"{key}={value if isinstance(value, str) else json.dumps(value)}" for key, value in params.items())
-    try:
-        return pairs if parse_params(pairs) == params else exact
-    except OptionsError:
-        return exact

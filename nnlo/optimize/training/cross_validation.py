@@ -29,7 +29,7 @@ from nnlo.errors import Finished, NnloError, OptionsError, PeerLost, Preempted
 from nnlo.manager.checks import check_split
 from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.files import trial_folder
-from nnlo.optimize.objective import PARAMETERS, FigureOfMerit, Values
+from nnlo.optimize.objective import PARAMETERS, FigureOfMerit
 from nnlo.optimize.protocol import PackedWeights, TrialAssignment, TrialOutcome, pack_weights
 from nnlo.optimize.training.block import DispatcherLink, TrialTrainer, WeightsSerializer
 from nnlo.optimize.training.callbacks import FoldProgressCallback, ParameterCounter, TimeLimit, WeightKeeper
@@ -40,7 +40,6 @@ from nnlo.resolve.training import ResolvedConfig
 from nnlo.runtime.scoped import collect_now
 from nnlo.runtime.watchdog import interrupt_hangs
 from nnlo.topology import Topology
-from nnlo.training.callbacks import Callback
 from nnlo.training.config.reading import DataLoadingArguments
 
 
@@ -139,8 +138,6 @@ class FoldTrainer(TrialTrainer):
     Args:
         runner: Trains on this rank's group.
         own_folds: The folds that this group trains.
-        folds: The number of all folds.
-        objective: The metric.
         folder: Where trials keep their checkpoints; None for nowhere.
         only_pt: That of `pack_weights`.
     """
@@ -197,8 +194,12 @@ class FoldTrainer(TrialTrainer):
             manager.callbacks += [FoldProgressCallback(link), *keepers] if link else []
             manager.callbacks += counters
             history = self.runner.train(manager)
-        except Finished:
-            history = _read_finished_fold(checkpoints, [*keepers, *counters])
+        except Finished:  # an earlier job has trained this fold to its end
+            history = None
+            if checkpoints is not None and (checkpoint := find_latest_checkpoint(checkpoints)) is not None:
+                record = RunRecord(checkpoint.read_tree(RECORD_FILE))
+                load_callback_states([*keepers, *counters], record)
+                history = record.history
         except PeerLost:
             raise
         except Preempted:
@@ -213,16 +214,6 @@ class FoldTrainer(TrialTrainer):
             self._weights = pack_weights(manager.model, keepers[0].ranked.state, self.only_pt)
         epochs: list[Metrics] = [self.objective.metrics_of(entry, counter.count) for entry in history["epochs"]]
         return FoldMetrics(epochs=epochs, restored=self.objective.find_restored(history["epochs"]))
-
-
-def _read_finished_fold(checkpoints: Path | None, callbacks: Sequence[Callback]) -> Mapping[str, Any] | None:
-    """The history of a fold that an earlier job has trained to its end; `callbacks` get their state of that time."""
-    checkpoint = find_latest_checkpoint(checkpoints) if checkpoints is not None else None
-    if checkpoint is None:
-        return None
-    record = RunRecord(checkpoint.read_tree(RECORD_FILE))
-    load_callback_states(callbacks, record)
-    return record.history
 
 
 def fold_group_of(rank: int, ranks: int, folds: int, topology: TopologyFactory) -> FoldGroup:
@@ -243,7 +234,8 @@ def _combine_folds(results: Sequence[FoldResult], objective: FigureOfMerit) -> T
     candidates = [fold["epochs"] if fold["restored"] is None else [fold["epochs"][fold["restored"]]] for fold in folds]
     ranked = [objective.ranked_values(list(map(objective.values_of, epochs)))[0] for epochs in candidates]
     mean, spread = mean_and_spread(ranked)
-    means = [_average(epoch) for epoch in zip(*curves, strict=False)]
+    by_epoch = zip(*curves, strict=False)
+    means = [tuple(mean_and_spread(values)[0] for values in zip(*epoch, strict=True)) for epoch in by_epoch]
     by_fold = [objective.ranked_metrics(epochs) for epochs in candidates]
     metrics = {name: mean_and_spread([fold.get(name, math.nan) for fold in by_fold])[0] for name in by_fold[0]}
     outcome = TrialOutcome(Status.DONE, mean, spread, tuple(ranked), metrics=metrics).with_epochs(means)
@@ -270,10 +262,6 @@ def _describe_missing_values(folds: Sequence[Sequence[Metrics]], objective: Figu
         f"its {name} is not finite in {', '.join(places)}: if a fold lacks a class, give {STRATIFIED_FLAG}, "
         "with no more folds than the rarest class has samples"
     )
-
-
-def _average(by_fold: Sequence[Values]) -> Values:
-    return tuple(mean_and_spread(values)[0] for values in zip(*by_fold, strict=True))
 
 
 def check_fold_data(search: SearchArguments, resolved: ResolvedConfig, options: Mapping[str, Any]) -> None:

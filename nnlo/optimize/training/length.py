@@ -66,18 +66,13 @@ class TrialLengths:
         if (is_synchronous or ranks.n_masters > 1) and not ranks.split_batches:
             batches *= self._workers
         with suppress(DataError), RngState():  # the trials report a bad file, or skip it
-            return self._convert_batches(batches, resolved)
-        return batches
-
-    def _convert_batches(self, batches: int, resolved: ResolvedConfig) -> int:
-        """The epochs that so many batches reach into. For a generator, which only a trial runs, an upper bound."""
-        reading = build_options(DataLoadingArguments, resolved.layers[0])
-        data = resolved.make_readers()[0]
-        self._samples = self._samples or _count_samples(data, resolved)
-        if not self._samples:
-            return batches
-        samples = max(1, round(self._samples * (reading.train_split or 1)))
-        return math.ceil(batches * data.batch_size / samples)
+            reading = build_options(DataLoadingArguments, resolved.layers[0])
+            data = resolved.make_readers()[0]
+            self._samples = self._samples or _count_samples(data, resolved)
+            if self._samples:
+                samples = max(1, round(self._samples * (reading.train_split or 1)))
+                return math.ceil(batches * data.batch_size / samples)
+        return batches  # an upper bound, as for a generator, which only a trial runs
 
 
 def _count_samples(data: Data, resolved: ResolvedConfig) -> int | None:

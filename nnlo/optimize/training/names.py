@@ -31,8 +31,6 @@ class SearchedNames:
     """The names of a search space, and what may take their values.
 
     Attributes:
-        space: The search space.
-        source: The model.
         options: The options that the user has given for all trials.
         searchable: The options that a space may set.
         keywords: The keywords of `nnlo.search` that have the names of conditional parameters.

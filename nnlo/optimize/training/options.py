@@ -39,9 +39,7 @@ class TrialOptions:
     """Builds the options of the trials of a search.
 
     Attributes:
-        option_set: Declares the options.
         shared: The model, the data and the training options that all trials share.
-        names: What the names of the space set.
         selects_compiled: Whether options that name no optimizer get that of a Keras model's `compile()`.
     """
 
@@ -65,8 +63,7 @@ class TrialOptions:
         names |= {option: name for name, option in self.list_kept_options().items()}
         if "batch" not in names:
             return None
-        dimension = self.names.space.by_name[names["batch"]]
-        sizes = [self._check_searched({"batch": dimension.decode(value)}).get("batch") for value in dimension.grid(2)]
+        sizes = self._list_values(names["batch"], "batch")
         return max((size for size in sizes if isinstance(size, int)), default=None)
 
     def _fits_option(self, name: str, option: str) -> bool:
@@ -108,11 +105,8 @@ class TrialOptions:
         for option in searched.keys() & {"model_params", "optimizer_params"}:
             options[option] = {**self.names.options.get(option, {}), **searched[option]}
         for name, (option, key) in settings.items():
-            if (
-                option == "optimizer_params"
-                and "optimizer" in searched
-                and not takes_setting(options["optimizer"], key)
-            ):
+            is_for_searched_optimizer = option == "optimizer_params" and "optimizer" in searched
+            if is_for_searched_optimizer and not takes_setting(options["optimizer"], key):
                 continue
             if option not in options:  # the other settings remain those that the model suggests
                 layers = self.resolve(options).layers
@@ -147,9 +141,10 @@ class TrialOptions:
         """The options without those that a trial's value of a `searched` option leaves without effect."""
         return drop_inapplicable(options, options, searched)
 
-    def _list_values(self, option: str) -> list[Any]:
-        """The choices of a searched option, or the ends of its range."""
-        dimension = self.names.space.by_name[option]
+    def _list_values(self, name: str, option: str | None = None) -> list[Any]:
+        """The choices of a searched name, or the ends of its range, as values of `option`, by default its own."""
+        dimension = self.names.space.by_name[name]
+        option = option or name
         return [self._check_searched({option: dimension.decode(value)}).get(option) for value in dimension.grid(2)]
 
     def _drop_without_effect(self, options: Mapping[str, Any], searched: Collection[str]) -> dict[str, Any]:

@@ -80,11 +80,7 @@ class SharedObjects:
 
 
 class DataState(ObjectState):
-    """The user's datasets and loaders as they were given, which `set_epoch` or the reading of samples may change.
-
-    Args:
-        sources: The data for training and for validation.
-    """
+    """The user's datasets and loaders as they were given, which `set_epoch` or the reading of samples may change."""
 
     def __init__(self, sources: Iterable[Any]) -> None:
         self._spare_bytes = _MOST_DATA_BYTES
@@ -123,9 +119,8 @@ class DataState(ObjectState):
 
 def _is_writable_array(value: Any) -> bool:
     if isinstance(value, Tensor):
-        return value.layout is torch.strided and not (
-            value.is_nested or value.is_meta or isinstance(value, nn.Parameter)
-        )
+        is_special = value.is_nested or value.is_meta or isinstance(value, nn.Parameter)
+        return value.layout is torch.strided and not is_special
     return type(value) is np.ndarray and is_array(value) and value.flags.writeable
 
 

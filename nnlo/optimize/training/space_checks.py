@@ -53,17 +53,14 @@ class SpaceChecks:
     def check_names(self) -> None:
         """Raises OptionsError for a name that nothing takes."""
         names = self._space.names
-        groups = [
-            name for name in model_option_names() if unwrap_optional(self._options.option_set.hint(name))[0] is dict
-        ]
+        hint = self._options.option_set.hint
+        groups = sorted(name for name in model_option_names() if unwrap_optional(hint(name))[0] is dict)
         for name in names:
             if not is_python_name(name):
                 raise OptionsError(f"{name!r} is not a valid parameter name: use letters, digits and _")
             option, dot, _ = name.partition(".")
             if dot and option not in groups:
-                raise OptionsError(
-                    f"the search space has {name}: before a dot, write one of {', '.join(sorted(groups))}"
-                )
+                raise OptionsError(f"the search space has {name}: before a dot, write one of {', '.join(groups)}")
         left_over = filter(self._names.is_left_over, names)
         if unknown := [name for name in left_over if self._names.find_setting(name) != ("model_params", name)]:
             parameters = ", ".join(self._source.parameters) or "none"
@@ -75,11 +72,7 @@ class SpaceChecks:
 
     def check_values(self) -> None:
         """Raises OptionsError for an option or a value that no trial can have, whatever the others are."""
-        grids = {
-            dimension.name: dimension.grid(2)
-            for dimension in self._space.dimensions
-            if dimension.name not in self._source.parameters
-        }
+        grids = {one.name: one.grid(2) for one in self._space.dimensions if one.name not in self._source.parameters}
         for name, values in grids.items():
             for value in values:
                 points = list_combinations({**grids, **self._space.conditions[name], name: [value]})
@@ -168,10 +161,7 @@ def list_probe_points(space: Space) -> list[Parameters]:
 def check_objectives(objectives: FigureOfMerit, names: SearchedNames, compiled_losses: Collection[str]) -> None:
     """Raises OptionsError if an objective means something else in each trial.
 
-    Args:
-        objectives: What the trials are ranked and pruned by.
-        names: The searched names.
-        compiled_losses: The different losses that a Keras model is compiled with, for some points of the space.
+    `compiled_losses` are the different losses that a Keras model is compiled with, for some points of the space.
     """
     for objective in objectives.all:
         if objective.is_of_model:

@@ -6,7 +6,7 @@ import math
 import shutil
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -51,11 +51,7 @@ class TrainingRunner:
     def build_manager(
         self, parameters: Parameters, checkpoints: Path | None, limit: TimeLimit, **options: Any
     ) -> MPIManager:
-        """Build the manager of a training; all ranks call this.
-
-        Raises:
-            TrialFailed: On all ranks, if `build` fails on one.
-        """
+        """Build the manager of a training. All ranks call this, and all raise TrialFailed if `build` fails on one."""
         if checkpoints is not None:
             options |= {"checkpoint": checkpoints, "restore": AUTO}
         manager = self._build_on_all(partial(self._build_watched, parameters, options))
@@ -112,33 +108,28 @@ def _fail_trial() -> Iterator[None]:
         raise TrialFailed(describe_with_location(error)) from error
 
 
+@dataclass(eq=False)
 class ManagerTrainer(TrialTrainer):
-    """Trains each trial on all ranks of a block, and keeps its checkpoints in a subfolder of `folder`, if given.
+    """Trains each trial on all ranks of a block, and keeps its checkpoints in a subfolder of `folder`, if given."""
 
-    `only_pt` is that of `pack_weights`.
-    """
-
-    def __init__(
-        self, runner: TrainingRunner, objective: FigureOfMerit, folder: Path | None, only_pt: bool = False
-    ) -> None:
-        self._runner = runner
-        self._only_pt = only_pt
-        self._objective = objective
-        self._folder = folder
+    runner: TrainingRunner
+    objective: FigureOfMerit
+    folder: Path | None
+    only_pt: bool = False  # that of `pack_weights`
 
     async def train(
         self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None
     ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
-        checkpoints = self._folder and trial_folder(self._folder, assignment.number)
-        objective = replace(self._objective, rank_by=assignment.rank_by)
+        checkpoints = self.folder and trial_folder(self.folder, assignment.number)
+        objective = replace(self.objective, rank_by=assignment.rank_by)
         try:
             with interrupt_hangs(assignment.seconds):
-                manager = self._runner.build_manager(assignment.parameters, checkpoints, TimeLimit(assignment.seconds))
+                manager = self.runner.build_manager(assignment.parameters, checkpoints, TimeLimit(assignment.seconds))
                 if not manager.job.config.training.restore_best_weights:  # `rank_by` chooses a trial's weights
                     manager.callbacks = [one for one in manager.callbacks if not isinstance(one, BestWeightsRestorer)]
                 callback = ReportingCallback(link, objective, assignment.reported_epochs) if link else None
                 manager.callbacks += [callback] if callback else []
-                self._runner.train(manager)
+                self.runner.train(manager)
         except Finished:  # an earlier job was killed between the end of this training and its line in the journal
             # The weights of the finished training are not available, so the trial begins again.
             if link and checkpoints is not None:
@@ -150,18 +141,18 @@ class ManagerTrainer(TrialTrainer):
         except Preempted:
             return TrialOutcome(Status.RUNNING, reason=manager.signals.caught or "a signal"), None
         except NnloError as error:
-            if self._runner.has_lost_rank:
+            if self.runner.has_lost_rank:
                 return TrialOutcome(Status.RUNNING), None
             return TrialOutcome(Status.FAILED, reason=str(error)), None
         if link is None or callback is None:
             return None, None
-        return _conclude(manager, callback, link.verdict, objective, self._only_pt)
+        return _conclude(manager, callback, link.verdict, objective, self.only_pt)
 
     def release(self) -> None:
-        self._runner.release()
+        self.runner.release()
 
     async def drop_lost_ranks(self, group: Transport) -> None:
-        self._runner.shrink_to(len(await all_gather_object(group, None)))
+        self.runner.shrink_to(len(await all_gather_object(group, None)))
 
 
 def _conclude(

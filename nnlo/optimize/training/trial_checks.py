@@ -86,7 +86,6 @@ class TrialChecks:
     """Checks the points of a space as trainings check their options.
 
     Args:
-        options: Builds the options of a point.
         overrides: The arguments of `MPIManager` that the search sets in every trial.
         list_metrics: Returns the names of the losses and metrics that a trial with an algorithm measures.
         may_measure_more: Returns whether a trial may measure others too.
@@ -201,15 +200,12 @@ class TrialChecks:
         config = replace(config, facts=facts | self._data_facts)  # which checks them
         if not (config.training.rounds or config.schedule.is_user_code):
             config.schedule.checked(config.training.epochs, step_epochs=1.0)
-        self._check_stopping_rules(config, algo)
-        return _Training(config, algo)
-
-    def _check_stopping_rules(self, config: RunConfig, algo: Algo) -> None:
         for rule in config.rules:
             if type(rule) in (EarlyStopping, TargetMetric):  # a subclass is the user's code
                 measured = self._list_metrics(algo)
                 if find_metric_name(rule.metric, measured) or not self._may_measure_more():
                     copy.copy(rule).check(measured)
+        return _Training(config, algo)
 
     @cached_property
     def _data_facts(self) -> Facts:
