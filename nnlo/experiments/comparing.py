@@ -46,21 +46,20 @@ def option_cell(result: RunResult, key: str) -> Any:
 
 
 def choose_runs(results: Sequence[RunResult], only: Sequence[str]) -> list[bool]:
-    """For each run, whether `--only` chooses it.
+    """For each run, whether `--only` chooses it. Raises OptionsError if none is chosen.
 
-    Args:
-        results: All runs.
-        only: Starts of names, if any of the words is one. Otherwise conditions such as "workers=8": a run must have
-            one of the values of each option. The condition "name=sgd" stands for a start of the name.
-
-    Raises:
-        OptionsError: If no run is chosen.
+    `only` has starts of names, if any of its words is one. Otherwise it has conditions such as "workers=8": a run must
+    have one of the values of each option. The condition "name=sgd" stands for a start of the name.
     """
     options = [_known_options(result) for result in results]
     keys = {"name", *(key for known in options for key in known)}
     by_name = [result.name.startswith(tuple(only) or "") for result in results]
     if any(by_name):
-        _warn_of_conditions(only, keys, results)
+        for word in only:
+            match = _CONDITION.fullmatch(word)
+            is_in_name = any(f",{word}" in f",{result.name}" for result in results)  # a name may have commas
+            if match and match[1] in keys and not is_in_name:
+                LOG.warning("--only %s has no effect beside a name: write the name as name=NAME", word)
         return by_name
     conditions = _parse_conditions(only, keys)
     starts = tuple(conditions.pop("name", [""]))
@@ -68,18 +67,14 @@ def choose_runs(results: Sequence[RunResult], only: Sequence[str]) -> list[bool]
         result.name.startswith(starts) and _meets(known, conditions)
         for result, known in zip(results, options, strict=True)
     ]
-    if not any(chosen):
-        raise OptionsError(f"--only {','.join(only)}: {_describe_miss(options, conditions)}")
-    return chosen
-
-
-def _warn_of_conditions(starts: Sequence[str], keys: Collection[str], results: Sequence[RunResult]) -> None:
-    """Warn of conditions among starts of names, where they have no effect. A name with commas has such words too."""
-    for word in starts:
-        match = _CONDITION.fullmatch(word)
-        is_in_name = any(f",{word}" in f",{result.name}" for result in results)
-        if match and match[1] in keys and not is_in_name:
-            LOG.warning("--only %s has no effect beside a name: write the name as name=NAME", word)
+    if any(chosen):
+        return chosen
+    problem = "no run has such a name"
+    if conditions:
+        values = {key: dict.fromkeys(known[key] for known in options if key in known) for key in conditions}
+        found = "; ".join(f"{key} is {' or '.join(known)}" for key, known in values.items())
+        problem = f"no run matches: among the runs, {found}"
+    raise OptionsError(f"--only {','.join(only)}: {problem}")
 
 
 def _parse_conditions(only: Sequence[str], keys: Collection[str]) -> dict[str, list[str]]:
@@ -116,14 +111,6 @@ def _plain(value: str) -> float | str:
         return float(value)
     except ValueError:
         return value.casefold()
-
-
-def _describe_miss(options: Sequence[Mapping[str, str]], conditions: Mapping[str, Sequence[str]]) -> str:
-    if not conditions:
-        return "no run has such a name"
-    values = {key: dict.fromkeys(known[key] for known in options if key in known) for key in conditions}
-    found = "; ".join(f"{key} is {' or '.join(known)}" for key, known in values.items())
-    return f"no run matches: among the runs, {found}"
 
 
 class Spread(NamedTuple):

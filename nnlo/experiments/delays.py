@@ -120,17 +120,7 @@ def parse_delay(spec: Any) -> BatchDelay:
 def make_delay_sampler(delay: BatchDelay, seed: int, workers: Sequence[int]) -> Callable[[int], float]:
     """Return a function that draws the delay of a rank's next batch, in seconds.
 
-    Args:
-        delay: The distribution of the delays.
-        seed: The run's seed; each worker has a random stream of its own.
-        workers: The number of each rank's worker.
+    `workers` has the number of each rank's worker. Each worker has a random stream of its own.
     """
-    streams: dict[int, np.random.Generator] = {}
-
-    def seconds(rank: int) -> float:
-        worker = workers[rank]
-        if worker not in streams:
-            streams[worker] = np.random.default_rng([seed, worker])
-        return delay.seconds(worker, streams[worker])
-
-    return seconds
+    streams = {worker: np.random.default_rng([seed, worker]) for worker in workers}
+    return lambda rank: delay.seconds(workers[rank], streams[workers[rank]])

@@ -7,7 +7,7 @@ and their names reported.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -201,24 +201,26 @@ class _Translator:
         renamed = {"name": "name", "output_metadir": "folder", "seed": "seed", "writeout": "writeout"}
         has_lidar = "data" in self.mapping(("experiment",))
         losses = LIDAR_LOSSES if has_lidar else LOSSES
-        handlers: dict[str, Callable[[KeyPath, Any], None]] = {
-            "data_dir": lambda place, value: self._translate_data_dir(place),
-            "data": lambda place, value: self._translate_lidar(place),
-            "data_split_type": lambda place, value: self._set_common(
-                "data_split", self._look_up(place, value, SPLITS), place
-            ),
-            "loss": lambda place, value: self._set_common("loss", self._look_up(place, value, losses), place),
-            "graph": lambda place, value: self._translate_graph(place),
-            "model": lambda place, value: self._translate_model(place, has_lidar),
-            "individual_training": lambda place, value: self._translate_solo(place),
-        }
         for name, value, place in self._entries(("experiment",)):
             if name in renamed:
                 self._set_common(renamed[name], value, place)
-            elif name in handlers:
-                handlers[name](place, value)
+            elif name == "data_dir":
+                self._translate_data_dir(place)
+            elif name == "data":
+                self._translate_lidar(place)
+            elif name == "data_split_type":
+                self._set_common("data_split", self._look_up(place, value, SPLITS), place)
+            elif name == "loss":
+                self._set_common("loss", self._look_up(place, value, losses), place)
+            elif name == "graph":
+                self._translate_graph(place)
+            elif name == "model":
+                self._translate_model(place, has_lidar)
+            elif name == "individual_training":
+                self._translate_solo(place)
             elif name != "scaling":
-                self._fail_unknown(place, (*renamed, *handlers, "scaling"))
+                others = ("data_dir", "data", "data_split_type", "loss", "graph", "model", "individual_training")
+                self._fail_unknown(place, (*renamed, *others, "scaling"))
         self.common.setdefault("loss", next(iter(losses.values())))
         if has_lidar:
             self.common["model"] = "density"
@@ -337,10 +339,8 @@ class _Translator:
             elif name == "optimizer_config":
                 run |= self._translate_optimizer(number, inner)
             else:
-                self._fail_unknown(
-                    inner,
-                    (*PROBLEM_OPTIONS, "metrics", "metrics_config", "save_models", "verbose_evals", "optimizer_config"),
-                )
+                others = ("metrics", "metrics_config", "save_models", "verbose_evals", "optimizer_config")
+                self._fail_unknown(inner, (*PROBLEM_OPTIONS, *others))
         self.lines["runs", number] = place
         if "mode" not in run:
             self.document.fail(place, f"{place[-1]}: no optimizer_config: give one with an alg_name")
@@ -357,9 +357,8 @@ class _Translator:
         """Set the number of rounds between validations, which must be the same for all problems."""
         every = f"{value} rounds"
         if self.common.get("evaluate_every", every) != every:
-            self.document.fail(
-                place, "evaluate_frequency differs from an earlier problem's: give all problems the same value"
-            )
+            fix = "give all problems the same value"
+            self.document.fail(place, f"evaluate_frequency differs from an earlier problem's: {fix}")
         self._set_common("evaluate_every", every, place)
 
     def _translate_optimizer(self, number: int, place: KeyPath) -> dict[str, Any]:
@@ -373,20 +372,16 @@ class _Translator:
                 self.lines["runs", number, names[name]] = inner
             elif name not in (*decay_keys, "alg_name"):
                 self._fail_unknown(inner, (*names, *decay_keys))
-        return options | self._translate_decay(number, place, config)
-
-    def _translate_decay(self, number: int, place: KeyPath, config: Mapping[str, Any]) -> dict[str, Any]:
-        """The schedule of a learning rate that decays from primal_lr_start to primal_lr_finish; empty if constant."""
         kind = self._look_up((*place, "lr_decay_type"), config.get("lr_decay_type", "constant"), DECAYS)
         if kind == "constant":
-            return {}
+            return options
         start = _positive_float(self._convert(place, config.get("primal_lr_start")))
         finish = _positive_float(self._convert(place, config.get("primal_lr_finish")))
         if start is None or finish is None:
             where = (*place, "lr_decay_type")
             self.document.fail(where, f"lr_decay_type: {kind} needs a primal_lr_start and a primal_lr_finish above 0")
         self.lines["runs", number, "schedule_params"] = (*place, "primal_lr_finish")
-        return {"schedule": kind, "schedule_params": {"end": finish / start}}
+        return options | {"schedule": kind, "schedule_params": {"end": finish / start}}
 
 
 def _positive_float(value: Any) -> float | None:
@@ -398,9 +393,7 @@ def _positive_float(value: Any) -> float | None:
 def _require_mnist(data_dir: Path) -> None:
     """Prepare MNIST from its four files in `data_dir` or in its MNIST/raw, unless GetData has done so.
 
-    Raises:
-        OptionsError: If there are neither these files nor a prepared MNIST.
-        DataError: If the files are not MNIST's.
+    Raises OptionsError if there are neither these files nor a prepared MNIST, and DataError if they are not MNIST's.
     """
     folders = (data_dir / "MNIST" / "raw", data_dir)
     source = next((folder for folder in folders if any(folder.glob("*-ubyte*"))), None)
@@ -414,11 +407,7 @@ def _require_mnist(data_dir: Path) -> None:
 
 
 def _locate_plan(data_dir: Path, waypoint_subdir: str | None, scans_per_waypoint: Any) -> dict[str, Any]:
-    """The settings of `lidar` for the plan and the paths; without a subfolder, scans are at random places.
-
-    Raises:
-        OptionsError: If the plan is missing.
-    """
+    """The settings of `lidar` for the plan and the paths, which are random without a subfolder. Raises OptionsError."""
     route = {} if waypoint_subdir else {"route": "random"}
     if str(data_dir) == GENERATED:
         is_counted = waypoint_subdir and isinstance(scans_per_waypoint, int)

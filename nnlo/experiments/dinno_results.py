@@ -65,10 +65,7 @@ class ResultsOptions(Options):
 class ResultsRecorder(NodeCallback):
     """Records the metrics before the first round, at the interval of validation, and after the last round.
 
-    Args:
-        options: What to record.
-        survey: The robots, if the nodes are any.
-        is_solo: Whether the nodes train alone; only their last results count then.
+    `survey` has the robots, if the nodes are any. With `is_solo`, the nodes train alone, and only last results count.
     """
 
     def __init__(self, options: ResultsOptions, survey: Survey | None, is_solo: bool) -> None:
@@ -95,9 +92,8 @@ class ResultsRecorder(NodeCallback):
         super().record_round(samples, losses)
         kept = (1 - self._options.tloss_decay) ** self._view.job.algorithm.sync_every
         before = self._averages[-1]
-        self._averages.append(
-            before | {n: kept * before.get(n, loss) + (1 - kept) * loss for n, loss in losses.items()}
-        )
+        changed = {node: kept * before.get(node, loss) + (1 - kept) * loss for node, loss in losses.items()}
+        self._averages.append(before | changed)
 
     def on_train_begin(self, logs: Logs) -> None:
         job = self._view.job
@@ -162,13 +158,10 @@ class ResultsRecorder(NodeCallback):
             case "current_epoch":
                 return self._column(name).floor() if rounds else torch.zeros_like(self._column(name))
             case "consensus_error":
-                units = normalize(
-                    torch.stack([parameters_to_vector(m.parameters()).detach() for _, m in models]), dim=1
-                )
-                exactly = "donot_use_mm_for_euclid_dist"
-                return torch.cdist(units, units, compute_mode=exactly), (units - units.mean(0)).norm(
-                    dim=1, keepdim=True
-                )
+                vectors = [parameters_to_vector(model.parameters()).detach() for _, model in models]
+                units = normalize(torch.stack(vectors), dim=1)
+                exact_distances = torch.cdist(units, units, compute_mode="donot_use_mm_for_euclid_dist")
+                return exact_distances, (units - units.mean(0)).norm(dim=1, keepdim=True)
             case "validation_as_vector":
                 return {node: self._find_correct(model) for node, model in models}
             case "train_loss_moving_average":

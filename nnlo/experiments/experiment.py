@@ -15,7 +15,7 @@ from typing import Any
 from nnlo.comm.costs import Costs
 from nnlo.errors import OptionsError
 from nnlo.experiments.mapping import check_runs, parse_lidar
-from nnlo.experiments.minima import MinimaOptions, parse_landscape
+from nnlo.experiments.minima import MinimaOptions
 from nnlo.experiments.runs import (
     GRAPH_CHOICES,
     RunFactory,
@@ -25,7 +25,7 @@ from nnlo.experiments.runs import (
     format_value,
     parse_runs,
 )
-from nnlo.experiments.yaml_document import YamlDocument, normalized_entries
+from nnlo.experiments.yaml_document import YamlDocument, normalized_entries, parse_section
 from nnlo.lidar import LidarOptions
 from nnlo.options import Options, fields_of, hints_of, option, to_plain_value
 from nnlo.text.yaml_reader import convert_option, is_null
@@ -89,9 +89,7 @@ class Experiment:
     """An experiment, as read from its file.
 
     Attributes:
-        options: Its own options.
         runs: The runs that the file lists, with sweeps expanded.
-        costs: The costs on the virtual clock.
         baselines: The runs that `solo` adds.
         solo_options: The options that `solo` sets for them.
         landscape: What to measure of the minimum of each run; None for nothing.
@@ -120,7 +118,20 @@ class Experiment:
         settings = {} if is_null(content.get("experiment")) else content["experiment"]
         if not isinstance(settings, Mapping):
             document.fail(("experiment",), "expected lines of the form 'option: value'")
-        own, common, others = _split_settings(document, settings, factory)
+        own_names = [option_field.name for option_field in fields_of(ExperimentOptions)]
+        own: dict[str, Any] = {}
+        others: dict[str, Any] = {}  # its own mappings
+        common: dict[str, Any] = {}  # the options of all runs
+        for name, value, place in normalized_entries(document, settings, ("experiment",)):
+            if name == "solo" and isinstance(value, Mapping):
+                own[name] = True
+                others[name] = value
+            elif name in own_names:
+                own[name] = value
+            elif name in ("costs", "landscape", "lidar"):
+                others[name] = value
+            else:
+                common[name] = check_setting(document, factory, name, value, place)
         options = _build_options(document, own)
         if options.name is None:
             options = replace(options, name=document.path.stem)
@@ -133,7 +144,7 @@ class Experiment:
         baselines = _create_baselines(document, runs, solo_options, factory, lidar is not None) if options.solo else ()
         check_runs(document, baselines, lidar is not None)
         check_names(document, runs, baselines)
-        landscape = parse_landscape(document, others.get("landscape", False))
+        landscape = parse_section(document, "landscape", others.get("landscape", False), MinimaOptions, "{probes: 50}")
         costs = _parse_costs(document, others.get("costs", {}))
         return cls(options, runs, costs, baselines, solo_options, landscape, lidar)
 
@@ -159,27 +170,6 @@ class Experiment:
             "experiment": {name: value for name, value in own.items() if value is not None},
             "runs": [run.recorded() for run in self.runs],
         }
-
-
-def _split_settings(
-    document: YamlDocument, settings: Mapping[str, Any], factory: RunFactory
-) -> tuple[dict[str, Any], dict[str, Any], dict[str, Any]]:
-    """Divide settings into the experiment's own options, those common to all runs, and its own mappings."""
-    names = [option_field.name for option_field in fields_of(ExperimentOptions)]
-    own: dict[str, Any] = {}
-    common: dict[str, Any] = {}
-    others: dict[str, Any] = {}
-    for name, value, place in normalized_entries(document, settings, ("experiment",)):
-        if name == "solo" and isinstance(value, Mapping):
-            own[name] = True
-            others[name] = value
-        elif name in names:
-            own[name] = value
-        elif name in ("costs", "landscape", "lidar"):
-            others[name] = value
-        else:
-            common[name] = check_setting(document, factory, name, value, place)
-    return own, common, others
 
 
 def _build_options(document: YamlDocument, own: Mapping[str, Any]) -> ExperimentOptions:
@@ -233,25 +223,23 @@ def _create_baselines(
     runs: Sequence[RunSpec],
     solo_options: Mapping[str, Any],
     factory: RunFactory,
-    has_data: bool = False,
+    has_data: bool,
 ) -> tuple[RunSpec, ...]:
-    """Create a pair of baselines for each set of runs with the same CONDITIONS.
+    """Create a pair of baselines for each set of runs with the same CONDITIONS. Raises OptionsError.
 
-    A baseline has the options of the first run of its set, without its mode, masters, teams and delays.
-
-    Args:
-        document: The experiment's file, for error messages.
-        runs: The runs of the experiment.
-        solo_options: Options of the baselines, which override those of the runs.
-        factory: Tells which options depend on the mode.
-        has_data: Whether the experiment brings the data.
-
-    Raises:
-        OptionsError: If the options of a run cannot be combined.
+    A baseline has the options of the first run of its set, without its mode, masters, teams and delays, and with the
+    `solo_options`. `has_data`: whether the experiment brings the data.
     """
-    options = [
-        {"workers": run.workers, **_baseline_options(document, run, solo_options, factory, has_data)} for run in runs
-    ]
+    dropped = option_names(RanksArguments) | {*GRAPH_CHOICES, "cycle_data"}
+    dropped |= {"rounds"} if "epochs" in solo_options else set()
+    options = []
+    for run in runs:
+        try:
+            common = factory.mode_independent_options(run.options, has_data)
+        except OptionsError as error:
+            document.fail(run.place, f"run '{run.name}': {error}")
+        kept = {name: value for name, value in common.items() if name not in dropped}
+        options.append({"workers": run.workers, **kept, **solo_options})
     single_worker = [
         {**{name: run_options[name] for name in run_options if name not in ("data_split", "results")}, "workers": 1}
         for run_options in options
@@ -260,18 +248,6 @@ def _create_baselines(
         *_distinct_runs(ALONE, runs, options, ISOLATED_WORKERS),
         *_distinct_runs("one process, all data", runs, single_worker, SINGLE_PROCESS),
     )
-
-
-def _baseline_options(
-    document: YamlDocument, run: RunSpec, solo_options: Mapping[str, Any], factory: RunFactory, has_data: bool
-) -> dict[str, Any]:
-    try:
-        common = factory.mode_independent_options(run.options, has_data)
-    except OptionsError as error:
-        document.fail(run.place, f"run '{run.name}': {error}")
-    dropped = option_names(RanksArguments) | {*GRAPH_CHOICES, "cycle_data"}
-    dropped |= {"rounds"} if "epochs" in solo_options else set()
-    return {**{name: value for name, value in common.items() if name not in dropped}, **solo_options}
 
 
 def _distinct_runs(
@@ -286,9 +262,7 @@ def _distinct_runs(
             condition_sets.append(conditions)
             first_runs.append((run, run_options))
     keys = dict.fromkeys(key for conditions in condition_sets for key in conditions)
-    differing = [
-        key for key in keys if any(conditions.get(key) != condition_sets[0].get(key) for conditions in condition_sets)
-    ]
+    differing = [key for key in keys if any(one.get(key) != condition_sets[0].get(key) for one in condition_sets)]
     baselines = []
     for conditions, (run, run_options) in zip(condition_sets, first_runs, strict=True):
         words = [f"{key}={format_value(conditions[key])}" for key in differing if conditions.get(key) is not None]

@@ -25,17 +25,10 @@ def truncate(name: str) -> str:
 
 
 def file_stems(names: Iterable[str], keep: str = "") -> dict[str, str]:
-    """Give each name a file name of its own, without an extension.
+    """Give each name a file name of its own, without an extension, whatever the order of the names.
 
     It is the name's `slug`. A hash of the name is appended if that is too long, or if another name has the same one on
     a file system that ignores case.
-
-    Args:
-        names: All names whose files share a folder.
-        keep: Further characters to keep, as for `slug`.
-
-    Returns:
-        The file name of each name, whatever their order.
     """
     slugs = {name: slug(name, keep) for name in names}
     uses = Counter(map(_fold, slugs.values()))

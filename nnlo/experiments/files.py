@@ -115,7 +115,6 @@ class ExperimentFiles:
     begun today.
 
     Args:
-        experiment: The experiment.
         today: The date for a new folder.
         data: The data of each run, by name.
         selected: The names of the runs that the command is to train; None for all.
@@ -227,7 +226,8 @@ class ExperimentFiles:
             if (source := earlier.folder.path / old.format(earlier.path.stem)).exists():
                 with atomic_write(self.path / new.format(self._stems[run.name])) as scratch:
                     shutil.copyfile(source, scratch)
-        replace(earlier.result, name=run.name, options=redact(run.recorded())).write(self._result_path(run))
+        result = replace(earlier.result, name=run.name, options=redact(run.recorded()))
+        result.write(self._find_result_path(self.path, run))
 
     def create(self, versions: Mapping[str, object], graphs: Mapping[str, Mixing]) -> None:
         """Create the folder, and write the description, versions, copied results and graphs. Raises OptionsError."""
@@ -248,9 +248,6 @@ class ExperimentFiles:
         with atomic_write(self.path / name) as scratch:
             scratch.write_text(text, encoding="utf-8")
 
-    def _result_path(self, run: RunSpec) -> Path:
-        return self._find_result_path(self.path, run)
-
     def _find_result_path(self, folder: Path, run: RunSpec) -> Path:
         """The file of the run's result: the one without a hash in its name, if the folder has that for this run."""
         unhashed = folder / "runs" / run.file_name
@@ -261,7 +258,7 @@ class ExperimentFiles:
 
     def load_result(self, run: RunSpec) -> RunResult | None:
         """The result of the run; None if it is not complete."""
-        path = self._result_path(run)
+        path = self._find_result_path(self.path, run)
         if not path.exists():
             return None
         result = read_result(path)
@@ -269,7 +266,7 @@ class ExperimentFiles:
 
     def save_result(self, run: RunSpec, result: RunResult, update_log: UpdateLog | None) -> None:
         """Write the result of the run, and before that its further files and its log of updates."""
-        path = self._result_path(run)
+        path = self._find_result_path(self.path, run)
         imported = self._select_modules(result.modules)
         if not imported.keys() <= self._modules.keys():
             self._modules = imported | self._modules  # a file may have been edited since it was imported

@@ -14,7 +14,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.experiments.file_names import file_stems
 from nnlo.experiments.results import RunResult
 from nnlo.experiments.runs import RunSpec
-from nnlo.experiments.yaml_document import YamlDocument, parse_section, without_flags
+from nnlo.experiments.yaml_document import without_flags
 from nnlo.landscape.analysis import Analysis
 from nnlo.landscape.comparison import draw_comparison
 from nnlo.landscape.options import LandscapeOptions
@@ -41,11 +41,6 @@ class MinimaOptions(LandscapeOptions):
             raise OptionsError("a path is between two runs: drop it, and give their weights to nnlo landscape")
         if self.measure and ("plane" in self.measure) != bool(self.snapshots_per_epoch):
             raise OptionsError("plane in measure and snapshots_per_epoch need each other: give both or none")
-
-
-def parse_landscape(document: YamlDocument, settings: Any) -> MinimaOptions | None:
-    """The options of `landscape`: true, false or a mapping. Raises OptionsError, with the line."""
-    return parse_section(document, "landscape", settings, MinimaOptions, "{probes: 50}")
 
 
 class _SnapshotsInMemory(SnapshotKeeper):
@@ -76,10 +71,7 @@ class MinimumProbe:
     def add_to(self, result: RunResult | None, run: RunSpec, reader: MPIManager) -> RunResult | None:
         """The result with its landscape, or as failed if that cannot be measured; all ranks of the run call this.
 
-        Args:
-            result: That of the training; None on all but rank 0.
-            run: The run.
-            reader: A manager for the run's data, in the batches to measure with.
+        `result` is None on all but rank 0. `reader` is a manager for the run's data, in the batches to measure with.
         """
         reader.close()
         model = self._trainer.model

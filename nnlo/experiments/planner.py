@@ -51,21 +51,12 @@ _GRAPH_DRAWS = 500
 
 
 class ExperimentPlanner:
-    """Checks all runs of an experiment on one rank, and builds their communicators and managers.
-
-    Args:
-        document: The experiment's file, for error messages.
-        experiment: The experiment.
-        factory: Builds the managers.
-        only: Prefixes of the names of the runs to train; all runs if empty.
+    """Checks all runs of an experiment on one rank, and builds their communicators and managers. Raises OptionsError.
 
     Attributes:
         experiment: The experiment, with a number of workers for every run.
-        runs: The runs to train.
+        runs: The runs to train: those whose names begin with one of `only`, or all if that is empty.
         graphs: The mixing weights of their graphs, by name; a time-varying graph has one entry per round.
-
-    Raises:
-        OptionsError: If a run cannot work.
     """
 
     def __init__(
@@ -118,17 +109,20 @@ class ExperimentPlanner:
         except NnloError as error:
             self._document.fail(run.place, f"run '{run.name}': {error}")
 
+    def _build_for_checks(self, run: RunSpec) -> MPIManager:
+        manager = self.build_manager(run, VirtualWorld(run.ranks))
+        manager.close()
+        return manager
+
     def _check_run(self, run: RunSpec) -> MPIManager:
         """Build a manager of the run on a virtual world, and check that it can train."""
         assert run.workers is not None
         run.delay.check_workers(run.workers)
         masters = run.rank_counts[0] - 1
         if masters > 0 and run.workers % masters:
-            raise OptionsError(
-                f"{run.workers} workers cannot be divided equally among {masters} masters: change either number"
-            )
-        manager = self.build_manager(run, VirtualWorld(run.ranks))
-        manager.close()
+            fix = "change either number"
+            raise OptionsError(f"{run.workers} workers cannot be divided equally among {masters} masters: {fix}")
+        manager = self._build_for_checks(run)
         job = JobPlan.of(manager.job)
         job.algorithm.check(job.topology.workers, job.epochs)
         if self.virtual and job.algorithm.pattern is Pattern.SERVER and job.server.in_place:
@@ -198,8 +192,7 @@ class ExperimentPlanner:
         return test_files.score_trained(trainer, TrainedModel(), _THIS_PROCESS)
 
     def _check_run_data(self, run: RunSpec) -> None:
-        manager = self.build_manager(run, VirtualWorld(run.ranks))
-        manager.close()
+        manager = self._build_for_checks(run)
         manager.job.builder.build_model()
         job = JobPlan.of(manager.job).add(train_files=_list_training_files(manager), val_files=[])
         if manager.job.validate_every != 0:
@@ -213,9 +206,7 @@ class ExperimentPlanner:
         if run.name in self._checked_data:
             return self._checked_data[run.name]
         try:
-            manager = self.build_manager(run, VirtualWorld(run.ranks))
-            manager.close()
-            return self._describe_data(run, manager)
+            return self._describe_data(run, self._build_for_checks(run))
         except NnloError:  # which the command that selects the run reports
             return RunData({}, is_in_files=False)
 
@@ -285,9 +276,8 @@ class ExperimentPlanner:
         if type(run.delay) is not BatchDelay:
             nodes = Topology.of(run.ranks, *run.rank_counts).nodes
             delay = make_delay_sampler(run.delay, _seed_of(run), [node.worker for node in nodes])
-        manager = self._build(
-            run.training_options | self._graph_option(run), comm, verbose=options.verbose, delay=delay
-        )
+        training_options = run.training_options | self._graph_option(run)
+        manager = self._build(training_options, comm, verbose=options.verbose, delay=delay)
         manager.make_world = None  # a run has the workers that it names, also if its master has a GPU to itself
         if self.survey is not None:
             manager.job = self.survey.assign(manager.job)
@@ -327,8 +317,7 @@ def fiedler_value(links: NDArray[np.bool_]) -> float:
 def disk_graph(nodes: int, fiedler: float, seed: int) -> NDArray[np.bool_]:
     """The adjacency matrix of random points in a square, linked within the radius that gives this Fiedler value.
 
-    Raises:
-        OptionsError: If no draw comes within FIEDLER_TOLERANCE of it.
+    Raises OptionsError if no draw comes within FIEDLER_TOLERANCE of it.
     """
     rng = np.random.default_rng([seed, nodes])
     draws = _GRAPH_DRAWS if nodes > 1 and fiedler <= nodes else 0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -51,11 +51,9 @@ class RunResult:
     """The result of one run. The fields are the keys of its JSON file.
 
     Attributes:
-        name: The run's name.
         options: Its options, as in the experiment's file.
         outcome: "done", "stopped", or "failed: ..." or "diverged: ..." with the reason.
         seconds: The training time.
-        workers: The number of workers.
         points: The metrics over time; on a graph, `nodes` in a point holds those of each worker.
         epochs: The epochs of the history, without the entries of single ranks.
         virtual: Whether the run was on the virtual clock.
@@ -97,10 +95,6 @@ class RunResult:
         test = self.scores.get("test", {})
         return {f"test_{name}": metric_value(test, name) for name in test}
 
-    def as_failed(self, error: Exception) -> RunResult:
-        """The result of a run that was trained, and then raised `error`."""
-        return replace(self, outcome=redact_message(f"failed: {error}"))
-
     def metrics(self, show: Sequence[str] = ()) -> list[str]:
         """The names of the metrics in its points; only those in `show`, if any are given."""
         names = dict.fromkeys(name for point in self.points for name, value in point.items() if _is_number(value))
@@ -118,13 +112,8 @@ class RunResult:
         if metric in NODE_COUNTERS:
             return metric_value(self.last, metric)
         values = [value for point in self.points if math.isfinite(value := metric_value(point, metric))]
-        if ":" in metric:
-            mode_by_name = None
-        elif is_higher_better(metric):
-            mode_by_name = "max"
-        else:
-            mode_by_name = "min"
-        mode = self.metric_modes.get(metric.removeprefix("val_"), mode_by_name)
+        mode_by_name = "max" if is_higher_better(metric) else "min"
+        mode = self.metric_modes.get(metric.removeprefix("val_"), None if ":" in metric else mode_by_name)
         if not values or mode is None:
             return math.nan
         return float(max(values) if mode == "max" else min(values))
@@ -153,9 +142,8 @@ def read_result(path: Path) -> RunResult:
 
 def failure_result(run: RunSpec, error: Exception, virtual: bool) -> RunResult:
     """The result of a training that raised `error`."""
-    return RunResult(
-        run.name, redact(run.recorded()), redact_message(f"failed: {error}"), 0.0, run.workers or 0, [], [], virtual
-    )
+    outcome = redact_message(f"failed: {error}")
+    return RunResult(run.name, redact(run.recorded()), outcome, 0.0, run.workers or 0, [], [], virtual)
 
 
 def result_from_history(run: RunSpec, history: Mapping[str, Any], virtual: bool) -> RunResult:
@@ -166,10 +154,15 @@ def result_from_history(run: RunSpec, history: Mapping[str, Any], virtual: bool)
         {**{name: entry[name] for name in ("samples", "seconds", "loss")}, "epoch": entry["samples"] / samples}
         for entry in epochs
     ]
+    outcome = history["outcome"]
+    if points:
+        loss = "val_loss" if "val_loss" in points[-1] else "loss"
+        if not math.isfinite(metric_value(points[-1], loss)):
+            outcome = f"diverged: {loss} was inf or nan at the end"
     return RunResult(
         run.name,
         redact(run.recorded()),
-        _divergence_outcome(points) or history["outcome"],
+        outcome,
         history["seconds"],
         Topology.of_arguments(history["ranks"], history["arguments"]).workers,
         add_running_totals(points, epochs),
@@ -178,14 +171,6 @@ def result_from_history(run: RunSpec, history: Mapping[str, Any], virtual: bool)
         history["arguments"].get("metric_modes", {}),
         scores={"workers": history["workers"]} if "workers" in history else {},
     )
-
-
-def _divergence_outcome(points: Sequence[Point]) -> str | None:
-    """The outcome of a run whose last loss is inf or nan; None for any other."""
-    if not points:
-        return None
-    name = "val_loss" if "val_loss" in points[-1] else "loss"
-    return None if math.isfinite(metric_value(points[-1], name)) else f"diverged: {name} was inf or nan at the end"
 
 
 def add_running_totals(points: Sequence[Mapping[str, Any]], epochs: Sequence[Mapping[str, Any]]) -> list[Point]:
@@ -223,21 +208,21 @@ def is_higher_better(metric: str) -> bool:
     return not any(word in metric for word in ("loss", "consensus", "mse", "mae", "error"))
 
 
-def node_ranges(result: RunResult, metric: str) -> Iterator[tuple[float, float]]:
-    """Yield the smallest and the largest value over the workers at each point where they have values of their own."""
-    for point in result.points:
-        values = [node[metric] for node in point.get("nodes", {}).values() if node.get(metric) is not None]
-        if values:
-            yield min(values), max(values)
+def node_ranges(result: RunResult, metric: str) -> list[tuple[float, float]]:
+    """The smallest and the largest value over the workers at each point where they have values of their own."""
+    by_point = (_node_values(point, metric) for point in result.points)
+    return [(min(values), max(values)) for values in by_point if values]
+
+
+def _node_values(point: Mapping[str, Any], metric: str) -> list[float]:
+    return [node[metric] for node in point.get("nodes", {}).values() if node.get(metric) is not None]
 
 
 def metric_value(point: Mapping[str, Any], metric: str) -> float:
     """The mean over the workers if they have values of their own, else that of the single model; nan if unknown."""
-    values = [node[metric] for node in point.get("nodes", {}).values() if node.get(metric) is not None]
-    model_value = point.get(metric)
-    if values:
+    if values := _node_values(point, metric):
         return float(sum(values) / len(values))
-    return math.nan if model_value is None else float(model_value)
+    return math.nan if point.get(metric) is None else float(point[metric])
 
 
 def _is_number(value: Any) -> bool:
@@ -260,16 +245,12 @@ def record_bytes_sent(result: RunResult, with_server: bool) -> RunResult:
 def bytes_sent(result: RunResult) -> int:
     """The bytes that the workers and servers of the run have sent."""
     if any("bytes_sent" not in entry for entry in result.epochs):
-        result = record_bytes_sent(result, _had_server(result))
+        if result.options.get("mode", "") in MODES:
+            had_server = has_server({"arguments": result.options})
+        else:  # workers receive from each other exactly what they send, whereas a server also sends the initial weights
+            had_server = bool(sum(entry["bytes_up"] - entry["bytes_down"] for entry in result.epochs))
+        result = record_bytes_sent(result, had_server)
     return int(sum(entry["bytes_sent"] for entry in result.epochs))
-
-
-def _had_server(result: RunResult) -> bool:
-    """Whether a run whose result does not record `bytes_sent` had a server."""
-    if result.options.get("mode", "") in MODES:
-        return has_server({"arguments": result.options})
-    # Workers receive from each other exactly what they send, whereas a server also sends the initial weights.
-    return bool(sum(entry["bytes_up"] - entry["bytes_down"] for entry in result.epochs))
 
 
 def with_sent_bytes_as_axis(result: RunResult) -> RunResult:
@@ -304,10 +285,7 @@ class UpdateLog(Callback):
 
     def write(self, path: Path) -> None:
         """Write each quantity, by its name in the logs, as a float64 tensor of shape (updates,)."""
-        tensors = {
-            name: torch.tensor(column, dtype=torch.float64, device="cpu")
-            for name, column in self._columns.items()
-            if column
-        }
+        columns = {name: column for name, column in self._columns.items() if column}
+        tensors = {name: torch.tensor(column, dtype=torch.float64, device="cpu") for name, column in columns.items()}
         with atomic_write(path) as scratch:
             save_file(tensors, scratch)

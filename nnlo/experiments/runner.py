@@ -20,7 +20,6 @@ from types import TracebackType
 from typing import Any, TypeAlias
 
 import torch
-from torch import nn
 
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.virtual.world import VirtualWorld
@@ -49,6 +48,7 @@ from nnlo.reporting.files import OutputFiles
 from nnlo.resolve.held_out import may_lose_ranks
 from nnlo.runtime.threads import allowed_cores, count_read_threads, limit_read_threads
 from nnlo.storage.serialize import save_to_bytes
+from nnlo.text.redaction import redact_message
 from nnlo.training.history import package_versions
 from nnlo.training.plan.job_plan import JobPlan
 
@@ -151,8 +151,6 @@ def train_all_runs(
     """Train the selected runs that are not complete yet.
 
     Args:
-        planner: The checked experiment.
-        on_rank_zero: Calls a function on rank 0 for all ranks.
         train_by_name: Trains the run of that name in another process.
         processes: How many runs train at the same time on the virtual clock; None for one per core.
 
@@ -245,20 +243,16 @@ def _add_weights_and_test(
     try:
         if run.options.get("save_model"):
             assert trainer.model is not None
-            result = replace(result, files={**result.files, **_serialize_weights(trainer.model)})
+            with tempfile.TemporaryDirectory(prefix="nnlo-") as scratch:  # a process of the pool has no folder
+                files = OutputFiles(Path(scratch))
+                files.write_weights(trainer.model)
+                weights = {WEIGHTS_FILE + path.suffix: path.read_bytes() for path in files.written}
+            result = replace(result, files={**result.files, **weights})
         if result.is_complete and (test := planner.score_test_data(run, trainer)) is not None:
             result = replace(result, scores={**result.scores, "test": test})
     except (OptionsError, DataError, TrainingError) as error:
-        return result.as_failed(error)
+        return replace(result, outcome=redact_message(f"failed: {error}"))
     return result
-
-
-def _serialize_weights(model: nn.Module) -> dict[str, bytes]:
-    """The files that TrainingDriver writes of a model, as `RunResult.files`: a process of the pool has no folder."""
-    with tempfile.TemporaryDirectory(prefix="nnlo-") as scratch:
-        files = OutputFiles(Path(scratch))
-        files.write_weights(model)
-        return {WEIGHTS_FILE + path.suffix: path.read_bytes() for path in files.written}
 
 
 def _take_runs(pending: deque[RunSpec]) -> Iterator[RunSpec]:
@@ -277,7 +271,6 @@ class RunPool:
 
     Args:
         count: The largest number of further processes.
-        pending: The queue of runs.
         train: Trains the run of that name in another process; it must be picklable.
         on_result: Called with each run, its result and its log of updates, from several threads.
     """
@@ -323,11 +316,8 @@ class RunPool:
         if self._closing.wait(START_DELAY_SECONDS):
             return
         connection, child_connection = SPAWN_CONTEXT.Pipe()
-        process = SPAWN_CONTEXT.Process(
-            target=_serve_runs,
-            args=(child_connection, self._train, torch.get_num_threads(), self._read_threads),
-            daemon=True,
-        )
+        arguments = (child_connection, self._train, torch.get_num_threads(), self._read_threads)
+        process = SPAWN_CONTEXT.Process(target=_serve_runs, args=arguments, daemon=True)
         process.start()
         self._processes.append(process)
         child_connection.close()
@@ -337,21 +327,18 @@ class RunPool:
                     process.terminate()
                     return
             connection.recv()
-            self._dispatch_runs(connection)
+            for run in _take_runs(self._pending):
+                try:
+                    connection.send(run.name)
+                    outcome: RunOutput = connection.recv()
+                except (EOFError, OSError):  # the process has died
+                    if not self._aborted:
+                        self._on_result(run, failure_result(run, TrainingError(KILLED_MESSAGE), virtual=True), None)
+                    break
+                self._on_result(run, *outcome)
+            else:
+                connection.send(None)
         process.join()
-
-    def _dispatch_runs(self, connection: Connection) -> None:
-        """Have the process at the other end train runs until none is left, or until it dies."""
-        for run in _take_runs(self._pending):
-            try:
-                connection.send(run.name)
-                outcome: RunOutput = connection.recv()
-            except (EOFError, OSError):
-                if not self._aborted:
-                    self._on_result(run, failure_result(run, TrainingError(KILLED_MESSAGE), virtual=True), None)
-                return
-            self._on_result(run, *outcome)
-        connection.send(None)
 
 
 def _serve_runs(connection: Connection, train: Callable[[str], RunOutput], threads: int, read_threads: int) -> None:

@@ -38,10 +38,8 @@ def expand_grid(
 ) -> list[tuple[str, RunOptions]]:
     """Expand the lists in `options` into the (name, options) of a run for each combination of their items.
 
-    Args:
-        name: The start of each run's name; the values of the swept options follow.
-        options: The options; each list is swept.
-        drop_unused: Removes the options that have no effect in a run. A run that is redundant after that is left out.
+    The values of the swept options follow `name`. `drop_unused` removes the options that have no effect in a run, and a
+    run that is redundant after that is left out.
     """
     swept = [key for key, value in options.items() if isinstance(value, list)]
     combinations = [
@@ -280,7 +278,13 @@ def _parse_entry(
     title = _entry_name(document, entry, place)
     settings = list(normalized_entries(document, {key: value for key, value in entry.items() if key != "name"}, place))
     own = {name: check_setting(document, factory, name, value, where) for name, value, where in settings}
-    runs = _expand_entry(title, common, own)
+    merged = {"mode": None, **common, **own}  # so that the entry expands by `mode` first
+    if merged["mode"] is None:
+        del merged["mode"]
+    varied = [key for key, value in merged.items() if isinstance(value, list)]
+    if own.keys() & GRAPH_CHOICES:
+        merged = {key: value for key, value in merged.items() if key in own or key not in GRAPH_CHOICES}
+    runs = expand_grid(title, merged, lambda options: _drop_graph_settings(drop_inapplicable(options, own, varied)))
     for _, options in runs:
         warn_of_dropped_optimizer({**common, **own}, options)
     unused = list(find_unused_options({**common, **own}, [options for _, options in runs]))
@@ -288,7 +292,12 @@ def _parse_entry(
         for other, problem in unused:
             if other == name:
                 document.fail(where, problem)
-    return [_make_run(name, options, place) for name, options in runs], unused
+    specs = []
+    for name, options in runs:
+        workers = options.pop("workers", None)
+        delay = options.pop("delays", BatchDelay())
+        specs.append(RunSpec(name, options, place, workers, delay))
+    return specs, unused
 
 
 def _entry_name(document: YamlDocument, entry: Any, place: KeyPath) -> str:
@@ -304,28 +313,11 @@ def _entry_name(document: YamlDocument, entry: Any, place: KeyPath) -> str:
     document.fail(place, "a run needs a name: give 'name: ...' and options of training")
 
 
-def _expand_entry(name: str, common: Mapping[str, Any], own: Mapping[str, Any]) -> list[tuple[str, dict[str, Any]]]:
-    """The (name, options) of each run that an entry expands to, first by `mode`."""
-    settings = {"mode": None, **common, **own}
-    if settings["mode"] is None:
-        del settings["mode"]
-    varied = [key for key, value in settings.items() if isinstance(value, list)]
-    if own.keys() & GRAPH_CHOICES:
-        settings = {key: value for key, value in settings.items() if key in own or key not in GRAPH_CHOICES}
-    return expand_grid(name, settings, lambda options: _drop_graph_settings(drop_inapplicable(options, own, varied)))
-
-
 def _drop_graph_settings(options: RunOptions) -> RunOptions:
     """The options without the experiment's settings for graphs, unless the mode has one."""
     if MODES.canonical(options.get("mode", TrainingArguments.mode)) in modes_with_option("graph"):
         return options
     return {name: value for name, value in options.items() if name not in ("radio_range", "fiedler", "results")}
-
-
-def _make_run(name: str, options: dict[str, Any], place: KeyPath) -> RunSpec:
-    workers = options.pop("workers", None)
-    delay = options.pop("delays", BatchDelay())
-    return RunSpec(name, options, place, workers, delay)
 
 
 def check_names(document: YamlDocument, runs: Sequence[RunSpec], baselines: Sequence[RunSpec] = ()) -> None:

@@ -24,7 +24,7 @@ def _build_table(results: Sequence[RunResult], show: Sequence[str] = ()) -> tupl
     model with the mean of the nodes' weights.
     """
     metrics = dict.fromkeys(name for result in results for name in result.metrics(show))
-    node_metrics = {name for name in metrics for result in results if any(True for _ in node_ranges(result, name))}
+    node_metrics = {name for name in metrics for result in results if node_ranges(result, name)}
     header = [*FIXED_COLUMNS]
     body = [_fixed_cells(result) for result in results]
     for name in metrics:
@@ -32,17 +32,14 @@ def _build_table(results: Sequence[RunResult], show: Sequence[str] = ()) -> tupl
         for row, result in zip(body, results, strict=True):
             row += [metric_value(result.last, name), result.best(name)]
             if name in node_metrics:
-                row += _node_cells(result, name)
-    for name in _landscape_columns(results):
-        header.append(name)
-        for row, result in zip(body, results, strict=True):
-            row.append(columns_of(result.landscape).get(name))
-    for name in _test_columns(results):
-        header.append(name)
-        for row, result in zip(body, results, strict=True):
-            row.append(result.test_figures.get(name))
-    header.append("bytes_sent")
+                ranges = node_ranges(result, name)
+                row += [*ranges[-1], result.last.get(name)] if ranges else [None, None, None]
+    landscape_columns = _landscape_columns(results)
+    test_columns = _test_columns(results)
+    header += [*landscape_columns, *test_columns, "bytes_sent"]
     for row, result in zip(body, results, strict=True):
+        row += map(columns_of(result.landscape).get, landscape_columns)
+        row += map(result.test_figures.get, test_columns)
         row.append(bytes_sent(result))
     return header, body
 
@@ -58,12 +55,6 @@ def _option_columns(results: Sequence[RunResult], header: Sequence[str]) -> dict
 
 def _landscape_columns(results: Sequence[RunResult]) -> list[str]:
     return list(dict.fromkeys(name for result in results for name in columns_of(result.landscape)))
-
-
-def _node_cells(result: RunResult, metric: str) -> list[Any]:
-    """The last values of the least and greatest node and of the mean weights; all None if nodes have no such metric."""
-    ends = list(node_ranges(result, metric))[-1:]
-    return [*ends[0], result.last.get(metric)] if ends else [None, None, None]
 
 
 def _fixed_cells(result: RunResult) -> list[Any]:
@@ -134,10 +125,10 @@ def format_table(results: Sequence[RunResult], show: Sequence[str] = ()) -> str:
     means = _average(results, header, body)
     if len(means) == len(results):
         return runs
-    rows = [
-        [setting.name, _describe_seeds(setting), *(_format_spread(spreads[name]) for name in figures)]
-        for setting, spreads in means
-    ]
+    rows = []
+    for setting, spreads in means:
+        seeds = setting.describe_losses() or str(len(setting.runs))
+        rows.append([setting.name, seeds, *(_format_spread(spreads[name]) for name in figures)])
     settings = _align([["setting", "seeds", *figures], *rows])
     return f"{runs}\n\n{settings}\nmean +- standard deviation over the complete seeds"
 
@@ -146,10 +137,6 @@ def _align(cells: Sequence[Sequence[str]]) -> str:
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     lines = ("  ".join([name.ljust(widths[0]), *map(str.rjust, values, widths[1:])]) for name, *values in cells)
     return "\n".join(line.rstrip() for line in lines)
-
-
-def _describe_seeds(setting: Setting) -> str:
-    return setting.describe_losses() or str(len(setting.runs))
 
 
 def _format_spread(spread: Spread) -> str:

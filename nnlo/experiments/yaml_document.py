@@ -47,12 +47,7 @@ class YamlDocument:
             raise OptionsError(f"{path}{where}: {error}: {error.fix or 'give a YAML file'}") from None
 
     def with_content(self, content: Any, places: Mapping[KeyPath, KeyPath]) -> YamlDocument:
-        """Return a document with other content, whose errors name lines of the same file.
-
-        Args:
-            content: The new content.
-            places: For each entry of `content`, the place of the original entry.
-        """
+        """Return a document with other content. `places` has the place of the original of each of its entries."""
         other = copy.copy(self)
         other.content = content
         other._lines = {place: self._line(known) for place, known in places.items()} | {(): 1}

@@ -70,8 +70,6 @@ class Analysis:
         manager: That of a training, for its model, loss, data and seed. It does not train.
         weights: The minima, each with a name.
         trajectories: By the name of each run, its snapshots with their epochs.
-        options: What to measure of them.
-        devices: What to compute on.
         verbose: Whether rank 0 shows progress.
     """
 
@@ -111,7 +109,12 @@ class Analysis:
         objective = await run_on_all(transport, partial(_make_objective, transport, module, samples, device))
         names = [name for name, _ in self.weights]
         summaries = [await _summarize(objective, samples, *minimum) for minimum in zip(names, minima, strict=True)]
-        joint = await self._measure_plane(objective, trajectories) | await self._measure_paths(objective, minima)
+        joint: dict[str, Any] = {}
+        if trajectories:
+            passes = self.options.grid**2 + sum(len(run.points) for run in trajectories)
+            with self._progress(objective, "plane", passes):
+                joint["plane"] = await measures.measure_plane(objective, trajectories, self.options)
+        joint |= await self._measure_paths(objective, minima)
         for summary, point in zip(summaries, minima, strict=True):
             summary |= await self._measure_minimum(objective, point, summary["weights"])
         return {
@@ -171,12 +174,6 @@ class Analysis:
                 path = await measures.measure_path(objective, start, end, self.options)
             paths.append({"from": first, "to": second, **path})
         return {"barrier": max(path["barrier"] for path in paths), "paths": paths}
-
-    async def _measure_plane(self, objective: Objective, runs: Sequence[measures.Trajectory]) -> dict[str, Any]:
-        if not runs:
-            return {}
-        with self._progress(objective, "plane", self.options.grid**2 + sum(len(run.points) for run in runs)):
-            return {"plane": await measures.measure_plane(objective, runs, self.options)}
 
     @contextmanager
     def _progress(self, objective: Objective, title: str, passes: int) -> Iterator[None]:
@@ -263,13 +260,7 @@ class _LoadedBatches:
 def _read_samples(job: JobPlan, module: nn.Module, limit: int) -> _LoadedBatches:
     """Read the samples as the job's training would, the same on every rank, and try the model on them.
 
-    Args:
-        job: The job, with its files.
-        module: Its model.
-        limit: About how many samples to read of the training data, and of the validation data; 0 for all.
-
-    Raises:
-        OptionsError, DataError: If the data cannot be read, or do not fit the model.
+    Reads about `limit` samples each of the training and validation data; all for 0. Raises OptionsError or DataError.
     """
     job = order_columns(job, get_trained_names(module))
     alone = job.add(topology=Topology.of(2, 1, 1), data_split=None)

@@ -46,7 +46,6 @@ class Objective:
     shape (n,), with the trainable parameters in their order.
 
     Args:
-        transport: The ranks.
         module: This rank's own copy of the model, which is changed at will.
         loss: The loss, with the step that runs the model.
         batches: The samples, the same on all ranks.

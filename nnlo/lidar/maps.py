@@ -39,11 +39,7 @@ def constant_loss(labels: Tensor, loss: Loss) -> float:
 
 
 class MapRecorder(NodeCallback):
-    """Keeps each robot's map at the start, at validations and at the end; without a graph, the last of the one model.
-
-    Args:
-        survey: The plan and its robots.
-    """
+    """Keeps each robot's map at the start, at validations and at the end; without a graph, the one model's last."""
 
     def __init__(self, survey: Survey) -> None:
         super().__init__()

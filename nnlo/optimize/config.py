@@ -309,17 +309,14 @@ class SearchConfig:
         checks.check_names()
         checks.check_values()
         checks.check_fixed_options()
-        self.space = self._find_stored_space(checks) or checks.infer_conditions()
+        if stored := self._read_journal():  # its release may have inferred fewer conditions, and it keeps its points
+            selectors = [name for name in SELECTOR_OPTIONS if name != "worker_optimizer"]
+            for space in (self.space, checks.infer_conditions(selectors)):
+                if not space.differences(stored.settings.get("space", [])):
+                    self.space = space
+                    return space
+        self.space = checks.infer_conditions()
         return self.space
-
-    def _find_stored_space(self, checks: SpaceChecks) -> Space | None:
-        """The space of a resumed search whose release has inferred fewer conditions, so that it keeps its points."""
-        stored = self._read_journal()
-        if stored is None:
-            return None
-        selectors = [name for name in SELECTOR_OPTIONS if name != "worker_optimizer"]
-        spaces = (self.space, checks.infer_conditions(selectors))
-        return next((space for space in spaces if not space.differences(stored.settings.get("space", []))), None)
 
     def _rename_aliases(self, space: Space) -> Space:
         """The space with lr for learning_rate and the like, unless the model has a parameter of that name."""

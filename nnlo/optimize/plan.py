@@ -348,10 +348,7 @@ def _describe_changes(current: Mapping[str, Any], previous: Mapping[str, Any]) -
 class _SerialDispatcher(DispatcherLink):
     """The main loop of a process that searches alone, and also the link by which its trials report.
 
-    Attributes:
-        halt_decision: INTERRUPT if the search is to be resumed; None otherwise.
-        signal_name: The signal that ends the job.
-        lacks_blocks: Whether work is left, and the device of this process is broken.
+    It has the attributes of a `TrialDispatcher`, with this process as its only block.
     """
 
     transport: Transport

@@ -167,19 +167,17 @@ def _read_descriptions(path: Path) -> dict[str, Any]:
 def space_from_skopt(dimensions: Iterable[Any], owner: str) -> Space:
     """The search space of scikit-optimize dimensions. Raises OptionsError, whose message names the model as `owner`."""
     try:
-        return Space([_convert_named(dimension) for dimension in dimensions])
+        converted = []
+        for dimension in dimensions:
+            if not _is_skopt_dimension(dimension):
+                fix = "write skopt.space.Real(low, high, name='...') or the like"
+                raise OptionsError(f"{dimension!r} is not a dimension: {fix}")
+            if dimension.name is None:
+                raise OptionsError(f"{dimension} has no name: add name='...'")
+            converted.append(_convert_skopt_dimension(dimension.name, dimension))
+        return Space(converted)
     except OptionsError as error:
         raise OptionsError(f"{owner}: get_model.parameter_range: {error}") from None
-
-
-def _convert_named(dimension: Any) -> Dimension:
-    if not _is_skopt_dimension(dimension):
-        raise OptionsError(
-            f"{dimension!r} is not a dimension: write skopt.space.Real(low, high, name='...') or the like"
-        )
-    if dimension.name is None:
-        raise OptionsError(f"{dimension} has no name: add name='...'")
-    return _convert_skopt_dimension(dimension.name, dimension)
 
 
 def _is_skopt_dimension(value: object) -> bool:

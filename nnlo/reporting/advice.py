@@ -6,7 +6,6 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 
-from nnlo.data.base import Data
 from nnlo.data.cut import LEAST_PART
 from nnlo.data.datasets.wrappers import DatasetData, IterableData
 from nnlo.data.h5 import H5Data
@@ -97,8 +96,10 @@ def advise_on_reading(job: JobPlan, plan: TrainingDataPlan) -> str:
     if plan.source and isinstance(data, H5Data) and not data.whole_files:
         with suppress(DataError, OSError):  # the training is done, so a file that has gone must not fail the job
             advice = _advise_on_file(data, plan.source.index.files[0])
-    else:
-        advice = _advise_on_own_code(data)
+    elif not isinstance(data, DatasetData | IterableData):
+        advice = "let your own code do less for each sample, or read with a DataLoader that has num_workers"
+    elif not (isinstance(data, DatasetData) and data.indexes_arrays):
+        advice = "raise num_workers of a DataLoader, and give each rank a core for each of its processes"
     return advice and f"to wait less for data, {advice}"
 
 
@@ -110,13 +111,17 @@ def _advise_on_file(data: H5Data, file: str) -> str:
     if compressions:
         fixes.append(_advise_on_compression(data, file, compressions, decoding.threads))
     else:
-        fixes += _advise_on_plain_file(data, file)
+        if not data.cached:
+            fixes.append("copy the files to a local disk with --cache-data")
+        if data.chunk_rows(file) > 1:
+            fixes.append("store the files without chunks")
     return ", or ".join(fixes) or "give each rank more cores"
 
 
 def _advise_on_compression(data: H5Data, file: str, compressions: list[str], threads: int) -> str:
     if threads:
-        return f"{_suggest_threads(data, threads)}, or {_STORE_PLAIN}"
+        fix = "raise --read-threads" if data.get_decoding_threads() else "give each rank more cores"
+        return f"{fix} (gzip was decoded by {threads} {'thread' if threads == 1 else 'threads'}), or {_STORE_PLAIN}"
     if compressions != ["deflate"]:
         cause = f"HDF5 decodes {compressions[0]} on one core"
         return f"{_STORE_PLAIN}, or with gzip, which nnlo decodes on all cores ({cause})"
@@ -124,25 +129,3 @@ def _advise_on_compression(data: H5Data, file: str, compressions: list[str], thr
         return f"leave out --read-threads 0, so that all cores decode, or {_STORE_PLAIN}"
     chunks = data.suggest_chunks(file, sys.maxsize)
     return f"{_STORE_PLAIN}, or store {chunks} (small chunks are decoded on one core)"
-
-
-def _suggest_threads(data: H5Data, threads: int) -> str:
-    fix = "raise --read-threads" if data.get_decoding_threads() else "give each rank more cores"
-    return f"{fix} (gzip was decoded by {threads} {'thread' if threads == 1 else 'threads'})"
-
-
-def _advise_on_plain_file(data: H5Data, file: str) -> list[str]:
-    fixes = []
-    if not data.cached:
-        fixes.append("copy the files to a local disk with --cache-data")
-    if data.chunk_rows(file) > 1:
-        fixes.append("store the files without chunks")
-    return fixes
-
-
-def _advise_on_own_code(data: Data) -> str:
-    if isinstance(data, DatasetData) and data.indexes_arrays:
-        return ""
-    if isinstance(data, DatasetData | IterableData):
-        return "raise num_workers of a DataLoader, and give each rank a core for each of its processes"
-    return "let your own code do less for each sample, or read with a DataLoader that has num_workers"

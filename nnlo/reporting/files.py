@@ -47,20 +47,9 @@ class OutputFiles:
     Each is written atomically, so that one that exists is complete; those of callbacks may grow during the run.
 
     Args:
-        folder: Where to write.
-        model_name: The first part of the names.
-        trial_name: The second part; by default a time stamp.
-        overwrite: Whether existing files may be replaced.
-        wanted: The optional files to write.
+        trial_name: By default a time stamp. Raises OptionsError if it cannot be part of a file name.
         start: The file of weights from which the run starts, if any. A restart loads it again, so it is never renamed
             or deleted, only replaced by a result of this run.
-
-    Attributes:
-        is_unnamed: Whether a time stamp stands for the trial name.
-        written: The files written so far.
-
-    Raises:
-        OptionsError: If the trial name cannot be part of a file name.
     """
 
     def __init__(
@@ -75,7 +64,7 @@ class OutputFiles:
         self.folder = Path(folder)
         self.overwrite = overwrite
         self.selection = wanted or OutputSelection()
-        self.is_unnamed = trial_name is None
+        self.is_unnamed = trial_name is None  # a time stamp stands for the name
         self.trial_name = time_stamp() if trial_name is None else str(trial_name)
         _check_trial_name(self.trial_name)
         self.stem = file_stem(model_name, self.trial_name)
@@ -167,12 +156,6 @@ class OutputFiles:
         """Write the weights, if they are selected and this rank has all. Raises DataError if that fails."""
         if self.selection.weights and not has_shards(module):
             self.write_weights(module)
-
-    def write(self, history: Mapping[str, Any]) -> tuple[Path, ...]:
-        """Write all files made from the history; returns `written`. Raises DataError if a file cannot be written."""
-        for write in self.writers(history):
-            write()
-        return self.written
 
     def writers(self, history: Mapping[str, Any]) -> list[Callable[[], object]]:
         """A function for each file made from the history, so that one failure need not prevent the others."""

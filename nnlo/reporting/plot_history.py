@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -49,19 +49,16 @@ class PlotHistoryArguments(Options):
 
 
 def write_plot_and_report(options: PlotHistoryArguments) -> Iterator[Path]:
-    """Write the files that the options ask for.
-
-    Yields:
-        Each file, once it is written.
-
-    Raises:
-        OptionsError: If a file exists already, or the options do not fit the histories.
-        DataError: If a history cannot be read, or a file cannot be written.
-    """
+    """Write the files that the options ask for, and yield each once it is written. Raises OptionsError or DataError."""
     _check_targets(options)
     runs = _read_runs(options)
     if options.plot_path:
-        _write_plot(options.plot_path, runs, options)
+        with atomic_write(options.plot_path) as temporary:
+            if len(runs) > 1:
+                draw_overlay(runs, temporary, options.x, options.metric)
+            else:
+                (history,) = runs.values()
+                draw_curves(history, temporary, options.x, options.metric, "".join(options.labels))
         yield options.plot_path
     if options.report:
         write_report(options.report, next(iter(runs.values())))
@@ -98,12 +95,3 @@ def _check_targets(options: PlotHistoryArguments) -> None:
             raise OptionsError(f"{flag} {path} is the history itself: name another file")
         if path and os.path.lexists(path) and not options.overwrite:
             raise OptionsError(f"{flag} {path}: already there: name another, or add --overwrite")
-
-
-def _write_plot(path: Path, runs: Mapping[str, History], options: PlotHistoryArguments) -> None:
-    with atomic_write(path) as temporary:
-        if len(runs) > 1:
-            draw_overlay(runs, temporary, options.x, options.metric)
-        else:
-            (history,) = runs.values()
-            draw_curves(history, temporary, options.x, options.metric, "".join(options.labels))

@@ -97,7 +97,12 @@ def draw_metric(
     """
     appearance = appearance or Appearance()
     settings = group_seeds([with_sent_bytes_as_axis(with_evaluations(result)) for result in results])
-    titles, rows = _arrange_rows([setting for setting in settings if _is_shown(setting, metric)], metric, axes)
+    shown = [  # the legend must also tell of a setting whose seeds are all lost
+        setting
+        for setting in settings
+        if not setting.complete or any(has_metric(point, metric) for run in setting.runs for point in run.points)
+    ]
+    titles, rows = _arrange_rows(shown, metric, axes)
     if appearance.labels:
         rows = _relabel(rows, appearance.labels)
     drawn = [run for lines in rows for line in lines for run in line.runs(metric)]
@@ -120,19 +125,14 @@ def draw_metric(
         _share_y_axis([panel for row in grid for panel in row.panels], logarithmic)
         # In a narrow panel, a long label would reach into the next.
         label_width = round(CHARACTERS_PER_INCH * figure.get_figwidth() / (len(axes) + 1))
+        seconds = "seconds of the virtual clock" if all(run.virtual for run in drawn) else "real seconds"
         for panel, axis in zip(grid[-1].panels, axes, strict=True):
-            panel.set_xlabel(wrap_label(_axis_label(axis, drawn), max(label_width, 14)))
+            panel.set_xlabel(wrap_label(AXIS_LABELS.get(axis, seconds), max(label_width, 14)))
         heading = f"{title}: {metric_title}" if appearance.title is None else appearance.title
         if appearance.title is None and appearance.inches is None:
             add_heading(figure, heading, _subtitle(rows, metric))
         else:
             _add_title_alone(figure, heading, has_row_titles=any(titles))
-
-
-def _is_shown(setting: Setting, metric: str) -> bool:
-    """Whether the setting has the metric, or has lost seeds, of which the legend must tell."""
-    has_values = any(has_metric(point, metric) for run in setting.runs for point in run.points)
-    return has_values or not setting.complete
 
 
 def _arrange_rows(
@@ -166,19 +166,14 @@ def _relabel(rows: Sequence[Sequence[RunLine]], labels: Sequence[str]) -> list[l
 def _subtitle(rows: Sequence[Sequence[RunLine]], metric: str) -> str:
     """The subtitle, which explains what lines and bands show."""
     lines = [line for row in rows for line in row]
-    on_graph = metric not in GRAPH_METRICS and any(
-        _node_band(run, metric) for line in lines for run in line.runs(metric)
-    )
+    has_nodes = any(node_ranges(run, metric) for line in lines for run in line.runs(metric))
+    on_graph = has_nodes and metric not in GRAPH_METRICS
     parts = ["on a graph the mean over the nodes"] if on_graph else []
     if counts := sorted({len(line.setting.runs) for line in lines} - {1}):
         parts.append(f"means over {' or '.join(map(str, counts))} seeds; bands and ±: their standard deviation")
     elif on_graph:
         parts.append("bands: from the least to the greatest node")
     return "; ".join([*parts, "at the right: the last value"])
-
-
-def _node_band(run: RunResult, metric: str) -> list[tuple[float, float]]:
-    return list(node_ranges(run, metric))
 
 
 def axis_end(results: Sequence[RunResult], axis: str) -> float:
@@ -194,7 +189,7 @@ def _draw_panel(panel: Axes, lines: Sequence[RunLine], metric: str, axis: str, l
     if not lines:
         return
     has_seeds = any(len(line.setting.runs) > 1 for line in lines)  # then bands mean nothing else
-    node_bands = [[] if has_seeds else _node_band(line.setting.runs[0], metric) for line in lines]
+    node_bands = [[] if has_seeds else node_ranges(line.setting.runs[0], metric) for line in lines]
     for line, node_band in zip(lines, node_bands, strict=True):
         curve = line.curve(metric, axis)
         xs = curve.x / unit
@@ -215,7 +210,6 @@ def _draw_panel(panel: Axes, lines: Sequence[RunLine], metric: str, axis: str, l
 
 
 def _share_y_axis(panels: Sequence[Axes], logarithmic: bool) -> None:
-    """Give all panels the same vertical axis."""
     if logarithmic:
         for panel in panels:
             panel.set_yscale("log")
@@ -223,11 +217,6 @@ def _share_y_axis(panels: Sequence[Axes], logarithmic: bool) -> None:
     limits = min(low for low, _ in ends), max(high for _, high in ends)
     for panel in panels:
         panel.set_ylim(limits)
-
-
-def _axis_label(axis: str, results: Sequence[RunResult]) -> str:
-    seconds = "seconds of the virtual clock" if all(result.virtual for result in results) else "real seconds"
-    return AXIS_LABELS.get(axis, seconds)
 
 
 def _add_legend(parent: Axes | Figure, lines: Sequence[RunLine], metric: str, **placement: Any) -> Legend:
@@ -282,12 +271,7 @@ def group_runs(
 
     Each group gets a panel, which must be small enough to tell its lines apart. The name of a run of a sweep contains
     its options: "async momentum=0.9 data_split=label". A run that lacks an option, such as a baseline, is in every
-    group that its other options match.
-
-    Args:
-        names: The names of the runs.
-        max_size: The largest size of a group.
-        fixed: For each run, the options that are not part of its name.
+    group that its other options match. `fixed` has, for each run, the options that are not part of its name.
     """
     options = {name: dict(OPTION.findall(name)) for name in names}
     varied = {option for known in options.values() for option in known}
@@ -320,9 +304,7 @@ def _group_by_options(options: Mapping[str, Mapping[str, str]], chosen: Sequence
         for values in chosen_values.values()
         if not any(values.items() <= combination.items() for combination in combinations)
     ]
-    titles = {
-        ", ".join(f"{key}={value}" for key, value in combination.items()): combination for combination in combinations
-    }
+    titles = {", ".join(f"{key}={value}" for key, value in one.items()): one for one in combinations}
     return {
         title: [name for name in chosen_values if chosen_values[name].items() <= combination.items()]
         for title, combination in titles.items()
@@ -376,15 +358,8 @@ def _create_rows(
 ) -> list[Row]:
     """Create the panels, with each legend to the right of its row, or below it if the figure is too narrow.
 
-    Args:
-        figure: An empty figure.
-        columns: The number of panels in a row.
-        heights: The height of each row with its legend beside it.
-        legends: The width and the height of each row's legend.
-        is_fixed: Whether the figure keeps its size. Otherwise it gets the width that the rows take.
-
-    Raises:
-        OptionsError: If a fixed size is too small.
+    `heights` are those of the rows with their legends beside them, and `legends` has each legend's width and height.
+    Unless its size `is_fixed`, the figure gets the width that the rows take. Raises OptionsError if it is too small.
     """
     legend_width = max(width for width, _ in legends)
     if is_fixed:

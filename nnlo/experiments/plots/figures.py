@@ -43,7 +43,10 @@ def _all_epochs(setting: Setting) -> list[Point]:
 
 def _draw_shares(path: Path, title: str, subtitle: str, bars: Sequence[tuple[str, Counts]], x_label: str) -> None:
     """Plot counts as shares of their total, with a panel for each run; runs with equal counts share one."""
-    bars = _merge_equal_counts(bars)
+    names: dict[tuple[tuple[int, int], ...], list[str]] = {}
+    for name, counts in bars:
+        names.setdefault(tuple(counts.items()), []).append(name)
+    bars = [(common_label(alike), dict(items)) for items, alike in names.items()]
     columns = min(3, len(bars))
     rows = -(-len(bars) // columns)
     with open_picture(path, (3.3 * columns, 0.9 + 2.1 * rows), title, subtitle) as figure:
@@ -59,14 +62,6 @@ def _draw_shares(path: Path, title: str, subtitle: str, bars: Sequence[tuple[str
             panel.xaxis.get_major_locator().set_params(integer=True)
         for panel in panels[len(bars) :]:
             panel.set_axis_off()
-
-
-def _merge_equal_counts(bars: Sequence[tuple[str, Counts]]) -> list[tuple[str, Counts]]:
-    """Merge runs with equal counts into one entry, named by the words that their names have in common."""
-    names: dict[tuple[tuple[int, int], ...], list[str]] = {}
-    for name, counts in bars:
-        names.setdefault(tuple(counts.items()), []).append(name)
-    return [(common_label(same_counts), dict(counts)) for counts, same_counts in names.items()]
 
 
 def common_label(names: Sequence[str]) -> str:
@@ -112,39 +107,25 @@ def draw_graph(path: Path, title: str, graph: nx.Graph, gap: float) -> None:
 def draw_all(
     folder: Path, title: str, results: Sequence[RunResult], separate: bool, show: Sequence[str] = ()
 ) -> list[Path]:
-    """Write all plots of an experiment. One that fails is left out, with a warning.
+    """Write all plots of an experiment, and return their paths. One that fails is left out, with a warning.
 
-    Args:
-        folder: Where to write them. Settings beyond the first PAGE_RUNS go to `<name>.2.png` and so on.
-        title: The experiment's name.
-        results: The results of its runs.
-        separate: Whether each metric also gets a plot for each horizontal axis.
-        show: The metrics to plot; all if empty.
-
-    Returns:
-        The paths of the plots; none without matplotlib.
+    Settings beyond the first PAGE_RUNS go to `<name>.2.png` and so on. `show` has the metrics to plot; all if empty.
+    With `separate`, each metric also gets a plot for each horizontal axis.
     """
     stems = file_stems((name for result in results for name in result.metrics(show)), METRIC_CHARACTERS)
     paths = []
     settings = group_seeds(results)
     for page, first in enumerate(range(0, len(settings), PAGE_RUNS), 1):
         runs = [run for setting in settings[first : first + PAGE_RUNS] for run in setting.runs]
-        for stem, draw in _list_plots(runs, stems, separate).items():
+        plots: dict[str, Callable[..., object]] = {}  # by the stem of the file
+        for metric, stem in stems.items():
+            if any(has_metric(point, metric) for run in runs for point in run.points):
+                plots[stem] = partial(draw_metric, metric=metric, axes=default_axes(runs))
+                for axis in default_axes(runs) if separate else ():
+                    plots[f"{stem}_{ALL_AXES[axis]}"] = partial(draw_metric, metric=metric, axes=[axis])
+        plots |= {"staleness": _draw_staleness, "levels": _draw_levels}
+        for stem, draw in plots.items():
             path = folder / (f"{stem}.png" if page == 1 else f"{stem}.{page}.png")
             if try_drawing(path, partial(draw, title=title, results=runs)):
                 paths.append(path)
     return paths
-
-
-def _list_plots(
-    results: Sequence[RunResult], stems: Mapping[str, str], separate: bool
-) -> dict[str, Callable[..., object]]:
-    """Map the file stem of each plot to the function that draws it. `stems` has those of the metrics to plot."""
-    plots: dict[str, Callable[..., object]] = {}
-    for metric, stem in stems.items():
-        if any(has_metric(point, metric) for result in results for point in result.points):
-            plots[stem] = partial(draw_metric, metric=metric, axes=default_axes(results))
-            if separate:
-                for axis in default_axes(results):
-                    plots[f"{stem}_{ALL_AXES[axis]}"] = partial(draw_metric, metric=metric, axes=[axis])
-    return plots | {"staleness": _draw_staleness, "levels": _draw_levels}

@@ -57,7 +57,6 @@ class EarlierRuns:
     """Compares an experiment with the folders that earlier commands have written under its name.
 
     Args:
-        experiment: The experiment.
         folders: The folders, the latest first.
         inputs: The hashes of the experiment's models and data.
         name_inputs: Gives the keys of `inputs` that a run depends on.
@@ -186,10 +185,9 @@ class EarlierRuns:
         for folder in self._folders:
             results = self._index_results(folder)
             if result := results.get(run.name) or results.get(_identify(self._options[run.name])):
-                return self._explain(run, folder, result)
-        return None
-
-    def _explain(self, run: RunSpec, folder: StoredFolder, result: RunResult) -> str | None:
+                break
+        else:
+            return None
         options = _find_differences(_without(result.options, "name"), _without(self._options[run.name], "name"))
         inputs = [name for name in self._find_changed_inputs(folder, run) if name in folder.inputs or not options]
         changes = [*options, *inputs, *self._find_changes(folder)]

@@ -272,23 +272,18 @@ class _ReplayedStudy:
         """Report the result of a registered trial."""
         trial = self._trials[observation.number]
         with suppress(*self._harmless_errors):
-            if observation.is_unfinished:
-                self._tell_unfinished(trial, observation)
+            if observation.is_unfinished and self._ignores_pruned and self._complete:
+                self._study.tell(trial, self._estimate_costs(observation))  # so that the sampler avoids its point
+            elif observation.is_unfinished:
+                if observation.epochs and len(self._study.directions) == 1:  # Optuna takes no reports of several
+                    trial.report(math.nan if observation.cost is None else observation.cost, observation.epochs)
+                self._study.tell(trial, state=self._states.PRUNED)
             elif has_succeeded(observation):
                 self._complete.append(observation)
                 self._study.tell(trial, observation.costs)
             else:
                 self._study.tell(trial, state=self._states.FAIL)
         self.seen.append(observation)
-
-    def _tell_unfinished(self, trial: Any, observation: Observation) -> None:
-        """Report a pruned or paused trial so that the sampler learns to avoid its point."""
-        if self._ignores_pruned and self._complete:
-            self._study.tell(trial, self._estimate_costs(observation))
-            return
-        if observation.epochs and len(self._study.directions) == 1:  # Optuna takes no reports of several objectives
-            trial.report(math.nan if observation.cost is None else observation.cost, observation.epochs)
-        self._study.tell(trial, state=self._states.PRUNED)
 
     def _estimate_costs(self, unfinished: Observation) -> Sequence[float] | None:
         """The costs of an unfinished trial: as `limit_unfinished` leaves them, or the worst ones if it has none.
@@ -373,9 +368,7 @@ class OptunaJournal:
     ) -> None:
         self._optuna = _import_optional("optuna")
         self._optuna.logging.set_verbosity(self._optuna.logging.WARNING)
-        self._distributions = {
-            dimension.name: _optuna_distribution(self._optuna, dimension) for dimension in space.dimensions
-        }
+        self._distributions = {one.name: _optuna_distribution(self._optuna, one) for one in space.dimensions}
         path.unlink(missing_ok=True)
         minimizes = [less_is_better, *(mode == "min" for mode in other_modes)]
         storages = self._optuna.storages

@@ -170,9 +170,7 @@ class FoldTrainer(TrialTrainer):
         if link is None:
             return None, None
         outcome = _combine_folds([results[fold] for fold in range(self.folds)], self.objective)
-        if not self._weights:
-            return outcome, None
-        return outcome, lambda: self._weights
+        return outcome, (lambda: self._weights) if self._weights else None
 
     def release(self) -> None:
         self._weights = {}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any
 
 from nnlo.reporting.loggers.base import LineLogger
 from nnlo.storage.io.csv_rows import csv_row
@@ -38,23 +37,12 @@ class CSVLogger(LineLogger):
         self._columns: tuple[str, ...] = ()
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
-        row = _flatten_entry(logs)
+        train_metrics, val_metrics = split_metrics(logs)
+        row = {name: logs[name] for name in _COPIED_KEYS}
+        row |= {f"staleness_{name}": logs["staleness"][name] for name in ("mean", "max")}
+        row |= {"bytes_up": logs["bytes_up"], "bytes_down": logs["bytes_down"], **train_metrics, **val_metrics}
         if not self._columns:
             # The first epoch need not be validated.
             self._columns = tuple(dict.fromkeys([*row, *self._val_names]))
             self.write(csv_row(self._columns))
         self.write(csv_row(row.get(name) for name in self._columns))
-
-
-def _flatten_entry(entry: Logs) -> dict[str, Any]:
-    """A history entry as a row, without nested dictionaries."""
-    train_metrics, val_metrics = split_metrics(entry)
-    return {
-        **{name: entry[name] for name in _COPIED_KEYS},
-        "staleness_mean": entry["staleness"]["mean"],
-        "staleness_max": entry["staleness"]["max"],
-        "bytes_up": entry["bytes_up"],
-        "bytes_down": entry["bytes_down"],
-        **train_metrics,
-        **val_metrics,
-    }

@@ -36,10 +36,7 @@ class ProgressLogger(Callback):
     """Shows samples per second, epoch, loss, metrics, staleness and the remaining time.
 
     Args:
-        epochs: The length of the training.
-        samples_per_epoch: The length of an epoch.
         stream: Where to write; by default stderr.
-        clock: Returns the time in seconds.
         aliases: Second names of metrics, which are not shown.
         has_staleness: Whether updates can be stale; otherwise the staleness is not shown.
     """
@@ -211,8 +208,8 @@ class RateEstimator:
         """Samples per second; NaN while it is unknown."""
         if len(self.readings) < 2:
             return math.nan
-        (start_time, first) = self.readings[0]
-        (end_time, last) = self.readings[-1]
+        start_time, first = self.readings[0]
+        end_time, last = self.readings[-1]
         return (last - first) / (end_time - start_time) if end_time > start_time else math.nan
 
     def remaining_seconds(self, samples: int, fallback_rate: float) -> float:

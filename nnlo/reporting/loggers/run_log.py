@@ -36,7 +36,8 @@ class RunLogger(Callback):
         for host, group in groupby(peers, key=lambda rank: history["hosts"][peers[rank]]):
             ranks = list(group)
             threads = ", ".join(str(history["threads"][peers[rank]]) for rank in ranks)
-            LOG.info("%s on %s, torch threads: %s", _describe_ranks(ranks), host, threads, extra=DETAIL)
+            who = f"rank {ranks[0]}" if len(ranks) == 1 else f"ranks {ranks[0]} to {ranks[-1]}"
+            LOG.info("%s on %s, torch threads: %s", who, host, threads, extra=DETAIL)
         train_data = _describe_data(job.train_files, history["train_samples"])
         val_data = _describe_data(job.val_files, history["val_samples"])
         # The history has 0 samples for the data that a loop reads by itself.
@@ -73,9 +74,8 @@ class RunLogger(Callback):
 def log_command() -> None:
     """Log the command and versions on rank 0. A collective call right after it makes this the first line of the log."""
     if launched_rank() == 0:
-        packages = ", ".join(
-            f"{name} {version}" for name, version in {"nnlo": __version__, **package_versions()}.items()
-        )
+        versions = {"nnlo": __version__, **package_versions()}
+        packages = ", ".join(f"{name} {version}" for name, version in versions.items())
         LOG.info("%s (%s)", redact_command(sys.argv), packages, extra=DETAIL)
 
 
@@ -85,8 +85,3 @@ def _describe_data(files: Sequence[str], samples: int | None) -> str:
     if files:
         return f"{len(files)} file{'s' * (len(files) != 1)}, {size}"
     return "" if samples == 0 else size
-
-
-def _describe_ranks(ranks: list[int]) -> str:
-    """Consecutive ranks as text: 'rank 3' or 'ranks 0 to 7'."""
-    return f"rank {ranks[0]}" if len(ranks) == 1 else f"ranks {ranks[0]} to {ranks[-1]}"

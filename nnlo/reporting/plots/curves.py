@@ -43,17 +43,12 @@ _ROW_INCHES = 2.6
 def draw_curves(
     history: History, path: Path, quantity: str = "epochs", metric: str | None = None, name: str = ""
 ) -> bool:
-    """Plot the curves of a run.
+    """Plot the curves of a run to a .png, .pdf or .svg file. Returns False if matplotlib is not installed.
 
     Args:
-        history: The run.
-        path: The file to write: .png, .pdf or .svg.
         quantity: What the horizontal axis shows: epochs, seconds or samples.
         metric: The one to draw besides the loss; None for all.
         name: The title, instead of model and trial.
-
-    Returns:
-        False if matplotlib is not installed.
     """
     if not has_matplotlib():
         return False

@@ -31,30 +31,21 @@ def draw_curve(
     if curve.finite_values:
         fill = color if style == "-" else "white"
         name = curve.name if label is None else label
-        marker = _marker_for(curve)
+        marker = marker_for(curve)
         panel.plot(curve.positions, curve.values, style, color=color, marker=marker, mfc=fill, label=name, **properties)
+
+
+def marker_for(curve: Curve, marker: str = "o") -> str | None:
+    return marker if len(curve.positions) <= FEW_POINTS else None
 
 
 def draw_step_curve(panel: Axes, curve: Curve, color: str, label: str | None = None) -> None:
     """Draw the curve of --log-every, if there is one, thin and behind the others."""
     if curve.finite_values:
-        marker = "." if len(curve.positions) <= FEW_POINTS else None
+        marker = marker_for(curve, ".")
         panel.plot(
             curve.positions, curve.values, color=color, marker=marker, lw=0.9, alpha=0.55, zorder=1.8, label=label
         )
-
-
-def draw_thin_curve(panel: Axes, curve: Curve, label: str | None) -> None:
-    """Draw one of many curves that all look the same, in thin grey."""
-    panel.plot(
-        curve.positions,
-        curve.values,
-        color="0.72",
-        linewidth=0.8,
-        marker=_marker_for(curve),
-        markersize=2.5,
-        label=label,
-    )
 
 
 def draw_heat_map(panel: Axes, positions: Sequence[float], shares: Sequence[Sequence[float]]) -> None:
@@ -91,10 +82,6 @@ def _column_edges(positions: Sequence[float]) -> list[float]:
     if not middles:
         return [positions[0] - 0.2, positions[0] + 0.2]
     return [2 * positions[0] - middles[0], *middles, 2 * positions[-1] - middles[-1]]
-
-
-def _marker_for(curve: Curve) -> str | None:
-    return "o" if len(curve.positions) <= FEW_POINTS else None
 
 
 def add_title_and_legend(panel: Axes, text: str, right: Axes | None = None) -> None:

@@ -35,13 +35,9 @@ CurvePairs = list[tuple[Curve, Curve]]
 
 
 def draw_overlay(runs: Mapping[str, History], path: Path, quantity: str = "epochs", metric: str | None = None) -> None:
-    """Plot several runs together.
+    """Plot several runs together, given their histories by label. The arguments are as for `draw_curves`.
 
-    Args:
-        runs: Their histories, by label.
-        path: The file to write.
-        quantity: What the horizontal axis shows: epochs, seconds or samples.
-        metric: The one to compare besides the loss; by default the first that all runs have.
+    `metric` is by default the first that all runs have.
     """
     histories = list(runs.values())
     axis = choose_x_axis(histories, quantity)
@@ -57,9 +53,8 @@ def draw_overlay(runs: Mapping[str, History], path: Path, quantity: str = "epoch
             _draw_row(list(line), name, row)
         curves = [curve for row in rows.values() for curve_pair in row for curve in curve_pair]
         set_up_x_axis(list(panels.flat), list(panels[-1]), curves, axis)
-        add_heading(
-            figure, models_title(histories), f"{len(runs)} runs; beside each name the last validation {list(rows)[-1]}"
-        )
+        details = f"{len(runs)} runs; beside each name the last validation {list(rows)[-1]}"
+        add_heading(figure, models_title(histories), details)
         _add_legend(figure, list(runs), list(rows.values())[-1], columns)
 
 
@@ -100,22 +95,17 @@ def _are_equal(first: Curve, second: Curve) -> bool:
     """Whether two curves differ by no more than rounding."""
     if first.positions != second.positions or len(first.finite_values) != len(second.finite_values):
         return False
-    return all(
-        math.isclose(*pair, rel_tol=1e-3) for pair in zip(first.finite_values, second.finite_values, strict=True)
-    )
+    pairs = zip(first.finite_values, second.finite_values, strict=True)
+    return all(math.isclose(*pair, rel_tol=1e-3) for pair in pairs)
 
 
 def _add_legend(figure: Figure, labels: Sequence[str], row: CurvePairs, columns: int) -> None:
     """Add a legend below the panels, with every run's name and its last value in `row`."""
     from matplotlib.lines import Line2D
 
-    handles = [
-        Line2D([], [], color=color, linestyle=style)
-        for style, color in itertools.islice(itertools.cycle(LINE_STYLES), len(labels))
-    ]
-    texts = [
-        f"{wrap_label(label)}   {_format_last_value(curve_pair)}" for label, curve_pair in zip(labels, row, strict=True)
-    ]
+    styles = itertools.islice(itertools.cycle(LINE_STYLES), len(labels))
+    handles = [Line2D([], [], color=color, linestyle=style) for style, color in styles]
+    texts = [f"{wrap_label(label)}   {_format_last_value(pair)}" for label, pair in zip(labels, row, strict=True)]
     figure.legend(handles, texts, loc="outside lower left", ncols=columns)
 
 

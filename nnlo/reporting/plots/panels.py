@@ -15,7 +15,7 @@ from nnlo.reporting.plots.marks import (
     draw_heat_map,
     draw_stacked_bands,
     draw_step_curve,
-    draw_thin_curve,
+    marker_for,
     start_at_zero,
 )
 from nnlo.reporting.plots.series import (
@@ -56,26 +56,13 @@ def draw_single_metric(panel: Axes, history: History, name: str, axis: XAxis) ->
     steps = step_curve(history, name, axis)
     draw_step_curve(panel, steps, COLORS[0], f"training, by step  {_format_last_value(steps)}")
     when = " at epoch's end" if len(train_set_curve.positions) == len(history["epochs"]) else ""
-    draw_curve(
-        panel,
-        train_curve,
-        COLORS[0],
-        label=f"{'mean while ' if train_set_curve.finite_values else ''}training  {_format_last_value(train_curve)}",
-    )
-    draw_curve(
-        panel,
-        train_set_curve,
-        COLORS[3],
-        ":",
-        label=f"training set{when}  {_format_last_value(train_set_curve)}",
-    )
-    draw_curve(
-        panel,
-        val_curve,
-        COLORS[1],
-        "--",
-        label=f"validation  {_format_last_value(val_curve)}{_format_best_value(val_curve)}",
-    )
+    training = "mean while training" if train_set_curve.finite_values else "training"
+    draw_curve(panel, train_curve, COLORS[0], label=f"{training}  {_format_last_value(train_curve)}")
+    draw_curve(panel, train_set_curve, COLORS[3], ":", f"training set{when}  {_format_last_value(train_set_curve)}")
+    label = f"validation  {_format_last_value(val_curve)}"
+    if (best := find_best_point(val_curve)) and best[1] != val_curve.finite_values[-1]:
+        label += f"  (best {best[1]:#.4g})"
+    draw_curve(panel, val_curve, COLORS[1], "--", label)
     if not any(line.finite_values for line in (train_curve, val_curve, train_set_curve, steps)):
         add_note(panel, "no finite value")
     choose_scale(panel, (train_curve, val_curve, train_set_curve, steps))
@@ -145,7 +132,8 @@ def draw_speed(panel: Axes, history: History, axis: XAxis) -> None:
     workers = worker_rates(history, axis)
     if 1 < len(workers) <= _MAX_WORKER_CURVES:
         for line in workers:
-            draw_thin_curve(panel, line, "each worker" if line is workers[0] else None)
+            label = "each worker" if line is workers[0] else None
+            panel.plot(line.positions, line.values, color="0.72", lw=0.8, marker=marker_for(line), ms=2.5, label=label)
     total = epoch_curve(history, "all", ["samples_per_second"], axis)
     prefix = f"all {len(workers)} workers: " if len(workers) > 1 else ""
     draw_curve(panel, total, COLORS[2], label=f"{prefix}mean {overall_rate(history):,.0f}")
@@ -179,11 +167,3 @@ def draw_votes(panel: Axes, history: History, axis: XAxis) -> None:
 
 def _format_last_value(curve: Curve, spec: str = "#.4g") -> str:
     return format(curve.finite_values[-1], spec) if curve.finite_values else ""
-
-
-def _format_best_value(curve: Curve) -> str:
-    """The best value, unless it is the last."""
-    best_point = find_best_point(curve)
-    if best_point is None or best_point[1] == curve.finite_values[-1]:
-        return ""
-    return f"  (best {best_point[1]:#.4g})"

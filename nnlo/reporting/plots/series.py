@@ -176,9 +176,7 @@ def training_set_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Cur
 def metric_names(history: History) -> list[str]:
     """The names of all metrics, including those that only validations have, in the order in which they first occur."""
     splits = [split_metrics(entry) for entry in history["epochs"] or history.get("steps") or ()]
-    names = [
-        name.removeprefix("val_") for train_metrics, val_metrics in splits for name in (*train_metrics, *val_metrics)
-    ]
+    names = [name.removeprefix("val_") for train, validation in splits for name in (*train, *validation)]
     return [name for name in dict.fromkeys(names) if name != "loss"]
 
 
@@ -193,9 +191,8 @@ def find_best_point(curve: Curve) -> tuple[float, float] | None:
     if curve.mode is None:
         return None
     sign = -1 if curve.mode == "max" else 1
-    candidates = [
-        (sign * value, x, value) for x, value in zip(curve.positions, curve.values, strict=True) if value == value
-    ]
+    points = zip(curve.positions, curve.values, strict=True)
+    candidates = [(sign * value, x, value) for x, value in points if not math.isnan(value)]
     return min(candidates)[1:] if candidates else None
 
 
@@ -221,11 +218,6 @@ def overall_rate(history: History) -> float:
 def rank_sort_key(name: str) -> tuple[int, str]:
     """A sort key that puts rank 10 after rank 9."""
     return (int(name) if name.isdecimal() else 0, name)
-
-
-def _staleness_histogram(entry: Entry) -> Sequence[int]:
-    """The staleness histogram of an entry: the number of updates for each delay, from 0."""
-    return [count or 0 for count in (entry.get("staleness") or {}).get("histogram") or ()]
 
 
 def has_stale_updates(history: History) -> bool:
@@ -256,8 +248,9 @@ def mean_staleness(counts: Sequence[int]) -> float:
 
 
 def total_staleness_histogram(entries: Sequence[Entry]) -> list[int]:
-    """The sum of the entries' staleness histograms."""
-    return [sum(counts) for counts in itertools.zip_longest(*map(_staleness_histogram, entries), fillvalue=0)]
+    """The sum of the entries' staleness histograms: the number of updates for each delay, from 0."""
+    histograms = ((entry.get("staleness") or {}).get("histogram") or () for entry in entries)
+    return [sum(count or 0 for count in counts) for counts in itertools.zip_longest(*histograms)]
 
 
 def vote_shares(history: History, axis: XAxis = EPOCHS) -> VoteShares:

@@ -75,12 +75,8 @@ def check_plot_path(path: Path) -> None:
 def try_drawing(path: Path, draw: Callable[[Path], object]) -> bool:
     """Draw a plot that a training, search or experiment can do without: if that fails, only a warning is logged.
 
-    Args:
-        path: The file. An earlier one is deleted if none is drawn, since it would be mistaken for this one.
-        draw: Writes the file that it is given, or returns False if there is nothing to show.
-
-    Returns:
-        Whether the plot was written; False without matplotlib.
+    `draw` writes the file that it is given, or returns False if there is nothing to show. If no plot is drawn, as
+    without matplotlib, this returns False, and deletes an earlier file, which would be mistaken for the new one.
     """
     try:
         if has_matplotlib() and draw(path) is not False:

@@ -70,10 +70,11 @@ class ProfilingSession:
         trace = transport.trace
         assert isinstance(trace, TimingTrace)
         seconds = transport.clock() - self._starts[transport.id][0]
+        monitor = None if self._one_process and transport.rank else self._monitor
         own = {
             "id": str(transport.id),
             "peak": peak_memory(),
-            "series": self._series(transport),
+            "series": monitor.series() if monitor else None,
             "is_recording": trace.is_recording,
             "seconds": trace.seconds if is_worker else None,
         }
@@ -85,28 +86,18 @@ class ProfilingSession:
         if monitored := {rank["id"]: rank["series"] for rank in gathered if rank["series"]}:
             entries["monitor"] = monitored
         if isinstance(trace, RecordingTrace) and all(rank["is_recording"] for rank in gathered):
-            return entries, _log_dropped_spans(await gather_spans(transport, trace))
+            ranks = await gather_spans(transport, trace)
+            if dropped := sum(rank.dropped for rank in ranks):
+                text = "the timeline holds the newest %s spans of each rank: %s older spans were dropped"
+                LOG.info(text, max(len(rank.spans) for rank in ranks), dropped)
+            return entries, ranks
         if trace.is_recording:
             LOG.warning("no timeline is written, since only some ranks have --timeline: give it to all ranks")
         return entries, []
 
-    def _series(self, transport: Transport) -> dict[str, list[float]] | None:
-        if self._monitor is None or (self._one_process and transport.rank):
-            return None
-        return self._monitor.series()
-
-
-def _log_dropped_spans(ranks: list[RankSpans]) -> list[RankSpans]:
-    """Log how many spans were dropped, if any, and return `ranks`."""
-    dropped = sum(rank.dropped for rank in ranks)
-    if dropped:
-        kept = max(len(rank.spans) for rank in ranks)
-        LOG.info("the timeline holds the newest %s spans of each rank: %s older spans were dropped", kept, dropped)
-    return ranks
-
 
 class SampleSeries:
-    """Columns of equal length. At MOST_SAMPLES, pairs of samples are merged: their mean, at the later one's time."""
+    """Columns of equal length. At MAX_SAMPLES, pairs of samples are merged: their mean, at the later one's time."""
 
     def __init__(self) -> None:
         self.columns: Series = {}

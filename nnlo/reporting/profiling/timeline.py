@@ -81,27 +81,26 @@ async def gather_spans(transport: Transport, trace: RecordingTrace) -> list[Rank
 
     The clocks are compared here, at the end of the run, since the newest spans are the ones kept if some are dropped.
     """
-    meetings = await time_barriers(transport)
+    meetings: list[BarrierTimes] = []
+    for _ in range(BARRIERS):
+        before = transport.clock()
+        await transport.all_gather_bytes(b"")
+        meetings.append((before, transport.clock()))
     spans, dropped = trace.export_spans()
     payload = [transport.rank_in_job(transport.id), socket.gethostname(), dropped, meetings, spans]
     gathered = await transport.all_gather_bytes(zlib.compress(json.dumps(payload, separators=(",", ":")).encode(), 1))
     if transport.rank:
         return []
-    return [_align_spans(meetings, *json.loads(zlib.decompress(data))) for data in gathered]
-
-
-def _align_spans(reference: Any, rank: int, host: str, dropped: int, meetings: Any, spans: list[Any]) -> RankSpans:
-    """A rank's spans, converted to the reference's clock."""
-    shift, error = estimate_offset(reference, meetings)
-    shifted = [
-        (name, _to_nanoseconds(start + shift), _to_nanoseconds(end + shift), *values)
-        for name, start, end, *values in spans
-    ]
-    return RankSpans(rank, host, shifted, dropped, error)
-
-
-def _to_nanoseconds(seconds: float) -> int:
-    return round(1e9 * seconds)
+    ranks = []
+    for data in gathered:
+        rank, host, dropped, own_meetings, own_spans = json.loads(zlib.decompress(data))
+        shift, error = estimate_offset(meetings, own_meetings)
+        shifted = [
+            (name, round(1e9 * (start + shift)), round(1e9 * (end + shift)), *values)
+            for name, start, end, *values in own_spans
+        ]
+        ranks.append(RankSpans(rank, host, shifted, dropped, error))
+    return ranks
 
 
 def write_timeline(path: Path, ranks: Sequence[RankSpans], has_server: bool = True, has_master: bool = False) -> Path:
@@ -167,16 +166,6 @@ def _span_event(span: Span, rank: int, row: int, zero: int) -> Event:
     args = {"args": dict(zip(keys, shown, strict=False))} if shown else {}
     timing = {"ts": (start - zero) / 1e3, "dur": (end - start) / 1e3}
     return {"ph": "X", "name": name, "pid": rank, "tid": row, **timing, **args}
-
-
-async def time_barriers(transport: Transport) -> list[BarrierTimes]:
-    """Time a series of barriers, from which `estimate_offset` aligns the ranks' clocks. Every rank calls this."""
-    times = []
-    for _ in range(BARRIERS):
-        before = transport.clock()
-        await transport.all_gather_bytes(b"")
-        times.append((before, transport.clock()))
-    return times
 
 
 def estimate_offset(reference: Sequence[BarrierTimes], other: Sequence[BarrierTimes]) -> tuple[float, float]:

@@ -88,9 +88,8 @@ def speed_chart(history: History) -> Chart:
     total = epoch_curve(history, "all workers", ["samples_per_second"])
     workers = [worker._replace(name=f"worker {worker.name}") for worker in worker_rates(history)]
     few = workers if 1 < len(workers) <= _MAX_WORKER_CURVES else []
-    markup = svg.line_chart(
-        [*((worker, "thin") for worker in few), (total, "total")], "Samples per second over epochs", True
-    )
+    lines = [*((worker, "thin") for worker in few), (total, "total")]
+    markup = svg.line_chart(lines, "Samples per second over epochs", True)
     return Chart("Samples per second", markup, [("total", "all workers"), ("thin", "each worker")] if few else ())
 
 
@@ -127,9 +126,7 @@ def _quantity_curves(series: Mapping[str, _SampledColumns], key: str) -> list[Cu
     curves = []
     for name, samples in series.items():
         pairs = zip(samples.get("seconds") or (), samples.get(key) or (), strict=False)
-        points = [
-            (position, value) for position, value in pairs if is_finite_number(position) and is_finite_number(value)
-        ]
+        points = [(at, value) for at, value in pairs if is_finite_number(at) and is_finite_number(value)]
         if points:
             curves.append(Curve(name, [position for position, _ in points], [value for _, value in points]))
     return curves
@@ -158,17 +155,12 @@ def _load_chart(title: str, curves: Sequence[Curve], noun: str) -> Chart:
         for curve in curves
     ]
     if len(curves) > _MAX_CURVES:
-        return _mean_chart(heading, scaled, noun, axis)
+        mean, low, high = _mean_and_range(scaled)
+        markup = svg.line_chart([(mean, "training")], f"{heading}, over {time_name}", True, axis, (low, high))
+        return Chart(heading, markup, [("training", f"mean of {len(curves)} {noun}"), ("band", "lowest to highest")])
     kinds = [(curve, f"own own{number}") for number, curve in enumerate(scaled)]
     legend = [(kind, curve.name) for curve, kind in kinds] if len(kinds) > 1 else ()
     return Chart(heading, svg.line_chart(kinds, f"{heading}, over {time_name}", True, axis), legend)
-
-
-def _mean_chart(heading: str, curves: Sequence[Curve], noun: str, axis: XAxis) -> Chart:
-    """A chart of the mean over all curves, and of the area between the lowest and the highest values."""
-    mean, low, high = _mean_and_range(curves)
-    markup = svg.line_chart([(mean, "training")], f"{heading}, over {axis.title}", True, axis, (low, high))
-    return Chart(heading, markup, [("training", f"mean of {len(curves)} {noun}"), ("band", "lowest to highest")])
 
 
 def _mean_and_range(curves: Sequence[Curve]) -> tuple[Curve, Curve, Curve]:

@@ -41,16 +41,13 @@ def headline(history: History) -> dict[str, str]:
     mode = describe_mode(history.get("arguments") or {})
     parts = [mode, _describe_workers(history), describe_clock(history), _format_start_time(history)]
     outcome = str(history.get("outcome") or "unknown")
-    kind = {"done": "good", "stopped": "plain"}.get(outcome, "bad")
-    trial = str(history.get("trial") or "")
-    details = "   ·   ".join(filter(None, parts))
     return {
         "model": str(history.get("model_class") or history.get("model", "run")),
-        "trial": trial,
+        "trial": str(history.get("trial") or ""),
         "outcome": outcome,
-        "kind": kind,
+        "kind": {"done": "good", "stopped": "plain"}.get(outcome, "bad"),
         "reason": str(history.get("stop_reason") or ""),
-        "details": details,
+        "details": "   ·   ".join(filter(None, parts)),
     }
 
 
@@ -89,7 +86,8 @@ def summary_tiles(history: History) -> list[Tile]:
         _time_tile(history),
     ]
     if has_stale_updates(history):
-        all_tiles.append(_staleness_tile(history))
+        counts = total_staleness_histogram(history["epochs"])
+        all_tiles.append(Tile("Mean staleness", f"{mean_staleness(counts):.3g}", f"largest {len(counts) - 1}"))
     if refused := sum(read_numbers(history["epochs"], "refused")):
         all_tiles.append(Tile("Refused updates", format_count(refused), "they held values that were not finite"))
     if late := sum(read_numbers(history["epochs"], "late")):
@@ -112,9 +110,10 @@ def _metric_tiles(history: History, name: str) -> list[Tile]:
     """
     title = metric_title(name)[0].lower() + metric_title(name)[1:] if metric_title(name) != name else name
     train_curve, val_curve = train_val_curves(history, name)
-    remark = "; ".join(
-        filter(None, (_describe_best(train_curve), _describe_training_set(training_set_curve(history, name))))
-    )
+    remarks = [_describe_best(train_curve)]
+    if on_training_set := training_set_curve(history, name).finite_values:
+        remarks.append(f"{format_metric(on_training_set[-1])} on the training set at the end")
+    remark = "; ".join(filter(None, remarks))
     variants = (train_curve, "Training", remark), (val_curve, "Validation", _describe_best(val_curve))
     return [
         Tile(f"{where} {title}", format_metric(line.finite_values[-1]), text)
@@ -132,12 +131,6 @@ def _describe_best(curve: Curve) -> str:
     return f"best {format_metric(best_point[1])} at epoch {best_point[0]:.3g}"
 
 
-def _describe_training_set(train_set_curve: Curve) -> str:
-    if train_set_curve.finite_values:
-        return f"{format_metric(train_set_curve.finite_values[-1])} on the training set at the end"
-    return ""
-
-
 def _speed_tile(history: History) -> Tile:
     workers = len(worker_rates(history))
     overall = overall_rate(history)
@@ -152,8 +145,3 @@ def _time_tile(history: History) -> Tile:
     parts = [pluralize(len(history["epochs"]), "epoch")]
     parts += [f"{format_duration(total)} in all"] if is_finite_number(total) else []
     return Tile("Time", format_duration(epochs), "; ".join(parts))
-
-
-def _staleness_tile(history: History) -> Tile:
-    counts = total_staleness_histogram(history["epochs"])
-    return Tile("Mean staleness", f"{mean_staleness(counts):.3g}", f"largest {len(counts) - 1}")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
@@ -24,13 +23,8 @@ def render_page(history: History) -> str:
     environment = Environment(
         loader=loader, autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True
     )
-    return environment.get_template("report.html").render(**_template_variables(history))
-
-
-def _template_variables(history: History) -> dict[str, Any]:
-    """The variables of the template."""
     changed_options, default_options = configuration.option_lists(history)
-    return {
+    variables = {
         "head": content.headline(history),
         "tiles": content.summary_tiles(history),
         "warnings": history.get("warnings") or (),
@@ -48,3 +42,4 @@ def _template_variables(history: History) -> dict[str, Any]:
         "seeds": configuration.seed_list(history),
         "bar": tables.BAR_CELL,
     }
+    return environment.get_template("report.html").render(variables)

@@ -65,37 +65,31 @@ def line_chart(
     axis: XAxis = EPOCHS,
     edges: tuple[Curve, Curve] | None = None,
 ) -> Markup:
-    """A chart of curves; empty if they have no finite values.
+    """A chart of curves, each with its CSS class; empty if they have no finite values.
 
     Args:
-        curves: Each with its CSS class.
         title: The description for screen readers.
         zero: Whether the vertical axis includes 0.
-        axis: The horizontal axis.
         edges: Two curves between which the area is shaded.
     """
     everything = [*(edges or ()), *(curve for curve, _ in curves)]
     if not any(curve.finite_values for curve in everything):
         return Markup()
-    x_scale, y_scale = _choose_scales(everything, zero, axis)
-    elements = [_area_element(edges[0], edges[1], x_scale, y_scale)] if edges else []
-    elements += [_curve_element(curve, kind, x_scale, y_scale, axis.title) for curve, kind in curves]
-    positions = [position for curve in everything for position in curve.positions]
-    whole = has_whole_ticks(axis, min(positions), max(positions))
-    return _svg_element(title, [*_axis_elements(x_scale, y_scale, whole=whole), _axis_title(axis.title), *elements])
-
-
-def _choose_scales(curves: Sequence[Curve], zero: bool, axis: XAxis) -> tuple[PixelScale, PixelScale]:
-    """The horizontal and vertical scale for these curves; the vertical one is logarithmic if values vary widely."""
-    values = [value for curve in curves for value in curve.finite_values]
+    values = [value for curve in everything for value in curve.finite_values]
     wide = not zero and 0 < min(values) < max(values) / WIDE_RANGE
     low, high = (min(values) / 1.1, min(max(values) * 1.1, sys.float_info.max)) if wide else _padded_range(values, zero)
-    positions = [position for curve in curves for position in curve.positions]
+    y_scale = PixelScale(low, high, _BOTTOM, _TOP, logarithmic=wide)
+
+    positions = [position for curve in everything for position in curve.positions]
     last = max(positions)
     whole = has_whole_ticks(axis, min(positions), last)
     first = min(positions) if whole else 0.0
     margin = max(0.3 if whole else 0.0, 0.02 * (last - first)) or 1.0
-    return PixelScale(first - margin, last + margin, _LEFT, _RIGHT), PixelScale(low, high, _BOTTOM, _TOP, wide)
+    x_scale = PixelScale(first - margin, last + margin, _LEFT, _RIGHT)
+
+    elements = [_area_element(edges[0], edges[1], x_scale, y_scale)] if edges else []
+    elements += [_curve_element(curve, kind, x_scale, y_scale, axis.title) for curve, kind in curves]
+    return _svg_element(title, [*_axis_elements(x_scale, y_scale, axis.title, whole=whole), *elements])
 
 
 def _area_element(low: Curve, high: Curve, x_scale: PixelScale, y_scale: PixelScale) -> Markup:
@@ -123,18 +117,13 @@ def bar_chart(counts: Sequence[int], title: str, axis: str) -> Markup:
         last = min(first + width, len(counts)) - 1
         name = f"{first}" if first == last else f"{first} to {last}"
         tooltip = f"{axis} {name}: {height:,} ({100 * height / total:.1f} %)"
-        elements.append(_bar_element(left, max(right - left, 0.5), y_scale(100 * height / total), tooltip))
-    return _svg_element(title, [*_axis_elements(x_scale, y_scale, " %"), _axis_title(axis), *elements])
+        top = y_scale(100 * height / total)
+        bar = Markup('<rect class="bar" x="{:.1f}" y="{:.1f}" width="{:.1f}" height="{:.1f}"><title>{}</title></rect>')
+        elements.append(bar.format(left, top, max(right - left, 0.5), _BOTTOM - top, tooltip))
+    return _svg_element(title, [*_axis_elements(x_scale, y_scale, axis, " %"), *elements])
 
 
-def _bar_element(left: float, width: float, top: float, tooltip: str) -> Markup:
-    template = '<rect class="bar" x="{:.1f}" y="{:.1f}" width="{:.1f}" height="{:.1f}"><title>{}</title></rect>'
-    return Markup(template).format(left, top, width, _BOTTOM - top, tooltip)
-
-
-def _curve_element(
-    curve: Curve, css_class: str, x_scale: PixelScale, y_scale: PixelScale, axis_name: str = "epoch"
-) -> Markup:
+def _curve_element(curve: Curve, css_class: str, x_scale: PixelScale, y_scale: PixelScale, axis_name: str) -> Markup:
     """A path with a gap at each NaN, and with dots if there are few points or for a point between two gaps."""
     points = [
         (x_scale(position), y_scale(value), position, value) if math.isfinite(value) else None
@@ -149,19 +138,16 @@ def _curve_element(
     few = len(points) <= FEW_POINTS
     for point, before, after in zip(points, [None, *points], [*points[1:], None], strict=False):
         if point and (few or not (before or after)):
-            elements += _dot_element(
-                point, f"{css_class} dot", f"{curve.name}, {axis_name} {point[2]:g}: {point[3]:.6g}"
-            )
+            x, y, position, value = point
+            dot = Markup('<circle class="{} dot" cx="{:.1f}" cy="{:.1f}" r="3"><title>{}</title></circle>')
+            elements += dot.format(css_class, x, y, f"{curve.name}, {axis_name} {position:g}: {value:.6g}")
     return elements
 
 
-def _dot_element(point: tuple[float, ...], css_class: str, text: str) -> Markup:
-    template = '<circle class="{}" cx="{:.1f}" cy="{:.1f}" r="3"><title>{}</title></circle>'
-    return Markup(template).format(css_class, point[0], point[1], text)
-
-
-def _axis_elements(x_scale: PixelScale, y_scale: PixelScale, unit: str = "", whole: bool = True) -> list[Markup]:
-    """The grid, and the numbers along both axes."""
+def _axis_elements(
+    x_scale: PixelScale, y_scale: PixelScale, title: str, unit: str = "", whole: bool = True
+) -> list[Markup]:
+    """The grid, the numbers along both axes, and the title of the horizontal axis."""
     rows = [
         Markup('<path class="grid" d="M{} {:.1f}H{}"/><text x="{}" y="{:.1f}" class="end">{}</text>').format(
             _LEFT, y_scale(tick), _RIGHT, _LEFT - 7, y_scale(tick) + 4, format_tick(tick) + unit
@@ -172,11 +158,9 @@ def _axis_elements(x_scale: PixelScale, y_scale: PixelScale, unit: str = "", who
         Markup('<text x="{:.1f}" y="{}" class="mid">{}</text>').format(x_scale(tick), _BOTTOM + 16, format_tick(tick))
         for tick in x_scale.ticks(8, whole=whole)
     ]
-    return [*rows, *columns, Markup('<path class="axis" d="M{} {}H{}"/>').format(_LEFT, _BOTTOM, _RIGHT)]
-
-
-def _axis_title(text: str) -> Markup:
-    return Markup('<text x="{}" y="{}" class="mid title">{}</text>').format((_LEFT + _RIGHT) / 2, _HEIGHT - 3, text)
+    line = Markup('<path class="axis" d="M{} {}H{}"/>').format(_LEFT, _BOTTOM, _RIGHT)
+    text = Markup('<text x="{}" y="{}" class="mid title">{}</text>').format((_LEFT + _RIGHT) / 2, _HEIGHT - 3, title)
+    return [*rows, *columns, line, text]
 
 
 def _svg_element(title: str, parts: Sequence[Markup]) -> Markup:

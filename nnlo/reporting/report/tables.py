@@ -61,35 +61,14 @@ class ReportTable(NamedTuple):
         return len(self.rows) > _MAX_OPEN_ROWS
 
 
-class WorkerSummary(NamedTuple):
-    """The totals of one worker: `busy` is its computing time in seconds, `share` that time in percent of the run."""
-
-    name: str
-    host: str
-    sums: dict[str, float]
-    elapsed: float
-    memory: float
-
-    @property
-    def busy(self) -> float:
-        return self.sums["busy_seconds"]
-
-    @property
-    def share(self) -> float:
-        return min(100.0, 100 * self.busy / self.elapsed) if self.busy >= 0 and self.elapsed > 0 else 0.0
-
-
-def _summarize_workers(history: History) -> list[WorkerSummary]:
-    names = {name for entry in history["epochs"] for name in (entry.get("ranks") or ())}
-    return [_summarize_worker(history, name) for name in sorted(names, key=rank_sort_key)]
-
-
-def _summarize_worker(history: History, name: str) -> WorkerSummary:
-    entries = [entry["ranks"][name] for entry in history["epochs"] if name in (entry.get("ranks") or ())]
-    sums = {key: _sum_over(entries, key) for key in _SUMMED_KEYS}
-    return WorkerSummary(
-        name, host_of(history, name), sums, training_seconds(history), recorded_peak_memory(history, name)
-    )
+def _sum_by_worker(history: History) -> dict[str, dict[str, float]]:
+    """For each worker, in the order of their ranks, its sums over all epochs."""
+    by_epoch = [entry.get("ranks") or {} for entry in history["epochs"]]
+    sums = {}
+    for name in sorted({name for ranks in by_epoch for name in ranks}, key=rank_sort_key):
+        entries = [ranks[name] for ranks in by_epoch if name in ranks]
+        sums[name] = {key: _sum_over(entries, key) for key in _SUMMED_KEYS}
+    return sums
 
 
 def host_of(history: History, rank: str) -> str:
@@ -106,22 +85,22 @@ def worker_table(history: History) -> ReportTable:
 
     The two columns after it, which have no title, hold the same share in percent and in seconds.
     """
-    totals = _summarize_workers(history)
-    refused = [name for name in _UNAPPLIED_KEYS if any(row.sums[name] > 0 for row in totals)]
-    columns = ["rank", "-host", "samples", "samples/s", "updates", *refused, "-computing", ""]
-    rows = [_worker_cells(row, refused) for row in totals]
-    return ReportTable(
-        [*columns, "", "not computing", "up", "down", "peak memory"], rows, [row.share for row in totals]
-    )
-
-
-def _worker_cells(totals: WorkerSummary, refused: Sequence[str]) -> list[str]:
-    speed = format_rate(totals.sums["samples"] / totals.elapsed if totals.elapsed > 0 else math.nan)
-    counts = [format_count(totals.sums[key]) for key in ("updates", *refused)]
-    before_bar = [totals.name, totals.host, format_count(totals.sums["samples"]), speed, *counts]
-    times = map(format_duration, (totals.busy, totals.elapsed - totals.busy))
-    sizes = map(format_size, (totals.sums["bytes_up"], totals.sums["bytes_down"], totals.memory))
-    return [*before_bar, BAR_CELL, format_percent(totals.busy, totals.elapsed), *times, *sizes]
+    workers = _sum_by_worker(history)
+    elapsed = training_seconds(history)
+    refused = [key for key in _UNAPPLIED_KEYS if any(sums[key] > 0 for sums in workers.values())]
+    rows = []
+    shares = []
+    for name, sums in workers.items():
+        busy = sums["busy_seconds"]
+        row = [name, host_of(history, name), format_count(sums["samples"])]
+        row.append(format_rate(sums["samples"] / elapsed if elapsed > 0 else math.nan))
+        row += [format_count(sums[key]) for key in ("updates", *refused)]
+        row += [BAR_CELL, format_percent(busy, elapsed), format_duration(busy), format_duration(elapsed - busy)]
+        row += map(format_size, (sums["bytes_up"], sums["bytes_down"], recorded_peak_memory(history, name)))
+        rows.append(row)
+        shares.append(min(100.0, 100 * busy / elapsed) if busy >= 0 and elapsed > 0 else 0.0)
+    columns = ["rank", "-host", "samples", "samples/s", "updates", *refused, "-computing", "", ""]
+    return ReportTable([*columns, "not computing", "up", "down", "peak memory"], rows, shares)
 
 
 def _sum_over(entries: Sequence[Entry], key: str) -> float:
@@ -142,7 +121,7 @@ def worker_metrics_table(history: History) -> ReportTable:
 def traffic_table(history: History) -> ReportTable:
     """The bytes that workers sent and received: in total, per update and per second."""
     elapsed = training_seconds(history)
-    updates = sum(totals.sums["updates"] for totals in _summarize_workers(history))
+    updates = sum(sums["updates"] for sums in _sum_by_worker(history).values())
     rows = []
     names = ("Up, to the master", "Down, to the workers")
     if not has_server(history):
@@ -150,57 +129,33 @@ def traffic_table(history: History) -> ReportTable:
     for name, key in zip(names, ("bytes_up", "bytes_down"), strict=True):
         amount = _sum_over(history["epochs"], key)
         per_update, speed = (amount / divisor if divisor > 0 else math.nan for divisor in (updates, elapsed))
-        rows.append(
-            [
-                name,
-                format_size(amount),
-                format_size(per_update),
-                f"{format_size(speed)}/s" if is_finite_number(speed) else DASH,
-            ]
-        )
+        rate = f"{format_size(speed)}/s" if is_finite_number(speed) else DASH
+        rows.append([name, format_size(amount), format_size(per_update), rate])
     return ReportTable(["-", "in all", "for an update", "rate"], rows)
 
 
 def epoch_table(history: History) -> ReportTable:
     """One row per epoch, with a column for every value that any of them has."""
-    columns = [*_count_columns(history), *_metric_columns(history), *_speed_columns(history)]
-    return ReportTable(
-        [title for title, _ in columns], [[cell(entry) for _, cell in columns] for entry in history["epochs"]]
-    )
-
-
-def _count_columns(history: History) -> list[Column]:
     refused = [name for name in _UNAPPLIED_KEYS if _sum_over(history["epochs"], name) > 0]
-    counts = [(name, _cell_formatter(format_count, name)) for name in ("samples", "updates", *refused)]
-    return [
+    names = ["loss", *distinct_metric_names(history)]
+    measured = [*names, *(f"val_{name}" for name in names)]
+    metrics = [name for name in measured if metric_curve(history, name).finite_values]
+    on_train_set = [name for name in names if training_set_curve(history, name).finite_values]
+    changed = ["lr"] if len(set(metric_curve(history, "lr").finite_values)) > 1 else []
+    columns: list[Column] = [
         ("epoch", _cell_formatter(format_count, "epoch")),
         ("ends after", _cell_formatter(format_duration, "seconds")),
-        *counts,
-    ]
-
-
-def _metric_columns(history: History) -> list[Column]:
-    """Loss and metrics in training, in validation and on the whole training set; the learning rate if it changed."""
-    names = ["loss", *distinct_metric_names(history)]
-    changed = ["lr"] if len(set(metric_curve(history, "lr").finite_values)) > 1 else []
-    metrics = [
-        name for name in (*names, *(f"val_{name}" for name in names)) if metric_curve(history, name).finite_values
-    ]
-    on_train_set = [name for name in names if training_set_curve(history, name).finite_values]
-    return [
+        *((name, _cell_formatter(format_count, name)) for name in ("samples", "updates", *refused)),
         *((name, _cell_formatter(format_metric, name)) for name in metrics),
         *((f"training set {name}", _cell_formatter(format_metric, "training_set", name)) for name in on_train_set),
         *((name, _cell_formatter(format_metric, name)) for name in changed),
-    ]
-
-
-def _speed_columns(history: History) -> list[Column]:
-    return [
         *([("staleness, mean (largest)", _format_staleness)] if has_stale_updates(history) else []),
         ("samples/s", _cell_formatter(format_rate, "samples_per_second")),
         ("up", _cell_formatter(format_size, "bytes_up")),
         ("down", _cell_formatter(format_size, "bytes_down")),
     ]
+    rows = [[cell(entry) for _, cell in columns] for entry in history["epochs"]]
+    return ReportTable([title for title, _ in columns], rows)
 
 
 def _cell_formatter(formatter: Callable[[float], str], *keys: str) -> Callable[[Entry], str]:

@@ -134,7 +134,6 @@ class TrackerClient:
     """Records the runs of one job in these trackers. Runs have keys: `sender.MAIN` is the job's own, others are trials.
 
     Args:
-        trackers: Their names.
         folder: Where the job keeps what it resumes from; None if it cannot be resumed.
         resumes: Whether the job continues the runs of the last one in that folder.
     """
@@ -233,7 +232,6 @@ class HeldCurves:
     that nnlo added earlier could cost the script a later `wandb.log(..., step=n)`.
 
     Args:
-        run: The script's run.
         axis: What the steps count.
         source: Names the folder of the job's checkpoints; empty if it has none.
         resumes: Whether the job continues the curves of the last job with that folder.

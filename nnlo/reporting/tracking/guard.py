@@ -9,11 +9,7 @@ from nnlo.logs import LOG
 class TrackerGuard:
     """A reusable context that turns an exception into a warning. A job's work for a tracker belongs within it.
 
-    Args:
-        flag: What the warning begins with.
-
-    Attributes:
-        has_warned: Whether the guard has given its only warning.
+    It gives only one warning, which begins with `flag`.
     """
 
     def __init__(self, flag: str) -> None:

@@ -89,7 +89,11 @@ class Sender:
         self._metric_names = AcceptedNames(are_paths)
         self._names = AcceptedNames(are_paths)
         threading.Thread(target=self._watch, daemon=True).start()
-        self._load_ledger()
+        if self._path is not None:
+            with suppress(OSError):  # a file system without locks
+                lock = os.open(self._path.with_suffix(".lock"), os.O_WRONLY | os.O_CREAT, 0o666)
+                fcntl.flock(lock, fcntl.LOCK_EX)
+            self._ledger = read_json(self._path)
         if self._job is None:
             self._take_over()
         while True:
@@ -102,7 +106,9 @@ class Sender:
             else:
                 self.reply("delivered")
                 if is_last:
-                    self._remove_outbox()
+                    self._outbox.messages.unlink(missing_ok=True)
+                    os.dup2(2, 0)  # NFS keeps the folder of an open file
+                    self._outbox.remove()
             if is_last:
                 break
             due = time.monotonic() + _SEND_SECONDS
@@ -110,11 +116,6 @@ class Sender:
                 time.sleep(_POLL_SECONDS)
                 self._read()
         self._deadline = running_time() + _PATIENCE_SECONDS  # for the library's handlers at exit
-
-    def _remove_outbox(self) -> None:
-        self._outbox.messages.unlink(missing_ok=True)
-        os.dup2(2, 0)  # NFS keeps the folder of an open file
-        self._outbox.remove()
 
     def _take_over(self) -> None:
         """Continue where the sender of a job that is over has stopped."""
@@ -144,23 +145,20 @@ class Sender:
         text = text[: text.rfind(b"\n") + 1]
         self._offset += len(text)
         for line in text.splitlines():
-            self._take(json.loads(line))
+            match json.loads(line):
+                case ["open", key, fields]:
+                    self._backlogs.setdefault(key, Backlog(RunDescription(*fields))).ending = None
+                case ["log", key, step, moment, metrics]:
+                    self._backlogs[key].points.append(self._metric_names.make_point(step, moment, metrics))
+                case ["end", key, moment, state, notes, files]:
+                    self._backlogs[key].ending = (state, self._names.rename(notes), moment)
+                    self._backlogs[key].files = files
+                case ["close"]:
+                    self._is_over = True
         self._is_over |= has_died
         if self._is_over:
             for backlog in self._backlogs.values():
                 backlog.ending = backlog.ending or ("killed", {}, time.time())
-
-    def _take(self, message: list[Any]) -> None:
-        match message:
-            case ["open", key, fields]:
-                self._backlogs.setdefault(key, Backlog(RunDescription(*fields))).ending = None
-            case ["log", key, step, moment, metrics]:
-                self._backlogs[key].points.append(self._metric_names.make_point(step, moment, metrics))
-            case ["end", key, moment, state, notes, files]:
-                self._backlogs[key].ending = (state, self._names.rename(notes), moment)
-                self._backlogs[key].files = files
-            case ["close"]:
-                self._is_over = True
 
     def reply(self, kind: str, text: str = "") -> None:
         """Tell the job the "location" of its run, that all is "delivered", or of "trouble"."""
@@ -290,16 +288,6 @@ class Sender:
                     os._exit(1)
             if late > 0:
                 self.reply("trouble", f"no answer within {_PATIENCE_SECONDS:g} s")
-
-    # The ledger.
-
-    def _load_ledger(self) -> None:
-        if self._path is None:
-            return
-        with suppress(OSError):  # a file system without locks
-            lock = os.open(self._path.with_suffix(".lock"), os.O_WRONLY | os.O_CREAT, 0o666)
-            fcntl.flock(lock, fcntl.LOCK_EX)
-        self._ledger = read_json(self._path)
 
     def _save_ledger(self) -> None:
         for path in filter(None, (self._path, self._outbox.ledger)):

@@ -25,7 +25,6 @@ class RunDescription(NamedTuple):
     """What opens a run.
 
     Attributes:
-        name: The name to show.
         params: The options, by flat names.
         axis: What its steps count.
         time: When it began.

@@ -93,7 +93,9 @@ def test_runs_whose_labels_would_be_alike_are_all_drawn():
 def test_a_training_loses_only_the_plot_that_fails(tmp_path, broken_pictures, caplog):
     files = OutputFiles(tmp_path, "m", "t", wanted=OutputSelection(report=True))
     files.curves.write_text("of an earlier run")
-    assert files.write({**history(2), "trial": "\udce9"}) == (files.history, files.report)
+    for write in files.writers({**history(2), "trial": "\udce9"}):
+        write()
+    assert files.written == (files.history, files.report)
     assert sorted(tmp_path.iterdir()) == [files.history, files.report]
     assert f"{files.curves}: the plot is left out (RuntimeError: no canvas)" in caplog.text
 

@@ -30,6 +30,12 @@ from nnlo.tensors.flat import FlatModel, Layout
 torch.set_num_threads(1)
 
 
+def write_from_history(outputs):
+    for write in outputs.writers({"epochs": []}):
+        write()
+    return outputs.written
+
+
 class Everything(nn.Module):
     """Tied parameters, a frozen one, BatchNorm's buffers, an empty buffer and one of integers."""
 
@@ -109,7 +115,7 @@ def test_the_module_is_left_as_it_was(tmp_path: Path) -> None:
 def test_names(tmp_path: Path) -> None:
     outputs = OutputFiles(tmp_path, "mnist", "a1")
     outputs.write_selected_weights(nn.Linear(2, 2))
-    written = outputs.write({"epochs": []})
+    written = write_from_history(outputs)
     names = {"mnist_a1_history.json", "mnist_a1_weights.safetensors", "mnist_a1_weights.pt"}
     assert names <= {path.name for path in written} <= names | {"mnist_a1_curves.png"}
     assert sorted(os.listdir(tmp_path)) == sorted(path.name for path in written)
@@ -121,7 +127,7 @@ def test_weights_that_are_not_selected_are_not_written_nor_in_the_way(tmp_path: 
     outputs = OutputFiles(tmp_path, "m", "t", wanted=OutputSelection(weights=False))
     outputs.check()
     outputs.write_selected_weights(nn.Linear(2, 2))
-    written = outputs.write({"epochs": []})
+    written = write_from_history(outputs)
     assert outputs.history in written and not set(outputs.weights) & set(written)
     assert [path.read_bytes() for path in outputs.weights] == [b"old", b"old"]
     with pytest.raises(OptionsError, match=r": m_t_history\.json.* already there"):
@@ -130,10 +136,10 @@ def test_weights_that_are_not_selected_are_not_written_nor_in_the_way(tmp_path: 
 
 @pytest.mark.slow
 def test_a_report_is_written_where_it_is_selected(tmp_path: Path) -> None:
-    assert OutputFiles(tmp_path, "m", "a").report not in OutputFiles(tmp_path, "m", "a").write({"epochs": []})
+    assert OutputFiles(tmp_path, "m", "a").report not in write_from_history(OutputFiles(tmp_path, "m", "a"))
     outputs = OutputFiles(tmp_path, "m", "t", wanted=OutputSelection(report=True))
     assert outputs.report.name == "m_t_report.html"
-    assert outputs.report in outputs.write({"epochs": []})
+    assert outputs.report in write_from_history(outputs)
     with pytest.raises(OptionsError, match=r"m_t_report\.html"):
         OutputFiles(tmp_path, "m", "t", wanted=OutputSelection(report=True)).check()
 
@@ -142,7 +148,7 @@ def test_of_a_run_that_failed_there_are_history_and_report(tmp_path: Path) -> No
     """The files of an earlier one that have no successor are renamed."""
     outputs = OutputFiles(tmp_path, "m", "t", wanted=OutputSelection(report=True))
     outputs.write_selected_weights(nn.Linear(2, 2))
-    earlier = outputs.write({"epochs": []})
+    earlier = write_from_history(outputs)
     outputs = OutputFiles(tmp_path, "m", "t", overwrite=True, wanted=OutputSelection(report=True))
     outputs.write_failed_run({"epochs": [], "outcome": "failed: no"})
     assert outputs.written == (outputs.history, outputs.report)
