@@ -108,12 +108,12 @@ def _read_document(source: Path | str) -> dict[str, Any]:
     return document
 
 
-def has_unread_compile(path: Path) -> bool:
-    """Whether the file of a whole model holds the arguments of a `compile()` that `read_model` leaves out."""
+def find_unread_compile(path: Path) -> dict[str, Any]:
+    """The arguments of a `compile()` that the file of a whole model holds and `read_model` leaves out; else empty."""
     if path.suffix == ".keras":
-        return False
+        return {}
     with h5py.File(path) as file:
-        return "training_config" in file.attrs
+        return dict(json.loads(file.attrs.get("training_config", "{}")))
 
 
 def _refuse_code(value: Any, layer: str = "") -> None:

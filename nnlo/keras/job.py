@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -14,7 +15,7 @@ from nnlo.adapter import is_keras
 from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
 from nnlo.keras.backend import import_keras
-from nnlo.keras.files import has_unread_compile
+from nnlo.keras.files import find_unread_compile
 from nnlo.keras.metrics import KerasMetrics
 from nnlo.keras.module import KerasModule, name_outputs
 from nnlo.keras.optimizer import CompiledOptimizer, ConstrainedSpec
@@ -49,6 +50,8 @@ _LINKS = {
     "BCEWithLogitsLoss": "sigmoid",
     "binary_cross_entropy_with_logits": "sigmoid",
 }
+#: The default learning rate of Adam, in Keras and in torch.
+_ADAMS_RATE = 1e-3
 
 
 def adapt_to_keras(job: JobPlan, module: KerasModule, sample: ProbeBatch, warns: bool) -> JobPlan:
@@ -71,7 +74,7 @@ def adapt_to_keras(job: JobPlan, module: KerasModule, sample: ProbeBatch, warns:
     adapted = job.add(loss=_name_loss(loss, step).with_step(step), metrics=metrics)
     adapted = _choose_optimizers(adapted.add(has_default_metrics=has_default_metrics), model)
     if warns:
-        _warn_of_unread_compile(job)
+        _refuse_unread_compile(job)
         _warn_of_other_loss(job.loss, model, step)
         _warn_of_unused(adapted, model, step)
     return adapted
@@ -283,16 +286,34 @@ def _choose_optimizers(job: JobPlan, model: Any) -> JobPlan:
     return job.add(algorithm=algorithm, optimizer=job.optimizer and ConstrainedSpec(**vars(job.optimizer)))
 
 
-def _warn_of_unread_compile(job: JobPlan) -> None:
+def _refuse_unread_compile(job: JobPlan) -> None:
+    """Raises OptionsError if a new training would have defaults in place of another `compile()` of an .h5 file."""
     path = job.builder.source.weights_file if isinstance(job.builder, ModelPytorch) else None
-    step = job.loss.step
-    lacks = {
-        "--loss": step.prefers_model_loss and not step.training,
-        "--optimizer": job.trains and not job.is_optimizer_chosen,
-    }
-    flags = " and ".join(flag for flag, is_lacking in lacks.items() if is_lacking)
-    if path and flags and has_unread_compile(path):
-        LOG.warning("%s: its compile() is not read from an .h5 file: give %s", path, flags)
+    if not (path and job.trains) or job.earlier.stored_digest:
+        return
+    stored = find_unread_compile(path)
+    flags = []
+    if job.loss.step.prefers_model_loss and not job.loss.step.training and _is_other_loss(stored.get("loss"), job.loss):
+        flags.append("--loss")
+    if job.torch_optimizer and not job.is_optimizer_chosen and (optimizer := stored.get("optimizer_config")):
+        rate = optimizer["config"].get("learning_rate", optimizer["config"].get("lr"))
+        is_usual_rate = isinstance(rate, float) and math.isclose(rate, _ADAMS_RATE, rel_tol=1e-6)
+        is_adam = (
+            optimizer["class_name"].lower().removeprefix("custom>") == "adam" and job.torch_optimizer.name == "adam"
+        )
+        if not (is_adam and (is_usual_rate or job.has_user_rate)):
+            flags.append("--optimizer")
+    if flags:
+        raise OptionsError(f"{path}: its compile() is not read from an .h5 file: give {' and '.join(flags)}")
+
+
+def _is_other_loss(stored: Any, loss: Loss) -> bool:
+    """Whether the loss of an .h5 file, which is a name, an object or one for each output, is not `loss`."""
+    if isinstance(stored, dict) and "class_name" in stored:
+        return bool(stored["config"].get("label_smoothing")) or _is_other_loss(stored["class_name"], loss)
+    if isinstance(stored, dict | list):
+        return any(_is_other_loss(one, loss) for one in (stored.values() if isinstance(stored, dict) else stored))
+    return stored is not None and str(stored).lower().replace("_", "") != loss.name.replace("_", "")
 
 
 def _warn_of_other_loss(loss: Loss, model: Any, step: KerasStep) -> None:

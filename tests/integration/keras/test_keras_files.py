@@ -4,6 +4,7 @@ import errno
 import json
 import os
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 
 import h5py
@@ -229,23 +230,23 @@ def test_a_whole_model_in_h5(version):
 
 
 @pytest.mark.parametrize(
-    ("given", "asked"),
+    ("compiled", "given", "asked"),
     [
-        ([], ["--loss and --optimizer"]),
-        (["--loss", "mse"], ["--optimizer"]),
-        (["--loss", "mse", "--optimizer", "adam"], []),
+        ("sgd mse", "", "--loss and --optimizer"),
+        ("sgd mse", "--loss mse", "--optimizer"),
+        ("sgd mse", "--loss mse --optimizer adam", ""),
+        ("adam categorical_crossentropy", "", ""),
     ],
 )
-def test_the_compile_of_an_h5_file_is_asked_for_unless_it_is_given(given, asked, capsys):
+def test_another_compile_of_an_h5_file_than_the_defaults_has_to_be_given(compiled, given, asked):
     model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(2, "softmax")])
-    model.compile("sgd", "mse")
+    model.compile(*compiled.split())
     model.save("whole.h5")
     with h5py.File("data.h5", "w") as file:
         file["features"] = np.ones((8, 4), np.float32)
         file["labels"] = np.eye(2, dtype=np.float32).repeat(4, 0)
-    TrainingDriver.train(["--model", "whole.h5", "--train-data", "data.h5", "--epochs", "1", "--batch", "4", *given])
-    lines = capsys.readouterr().err.splitlines()
-    assert [line.partition(": give ")[2] for line in lines if "compile() is not read" in line] == asked
+    with pytest.raises(OptionsError, match=f"is not read from an .h5 file: give {asked}$") if asked else nullcontext():
+        TrainingDriver.train(f"--model whole.h5 --train-data data.h5 --epochs 1 --batch 4 {given}".split())
 
 
 @pytest.mark.skipif(not PUBLIC.is_dir(), reason="no public Keras files")
