@@ -36,7 +36,6 @@ from nnlo.data.batches.indexed import IndexedLoader
 from nnlo.data.buffer import Tensors, map_arrays, storage_dtype
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.order_digest import OrderDigest
-from nnlo.data.order.balance import BalanceMonitor
 from nnlo.data.order.epoch_starts import EpochStarts
 from nnlo.data.order.first_pass import PassWatcher
 from nnlo.data.order.replay_check import ReplayCheck
@@ -74,7 +73,6 @@ class GeneratorLoader(BatchLoader):
         data: Has the generator.
         dtype: The model's type.
         turn: With (i, n), only the batches i, i + n, ... are taken.
-        monitor: Is shown the labels.
         epoch_seed: The seed of the generator's random stream in an epoch; None if it needs no stream of its own.
         locator: Places the batches in the training; None if they are for something else.
         digests: Receives the `OrderDigest` of each epoch that has been read to its end.
@@ -90,7 +88,6 @@ class GeneratorLoader(BatchLoader):
     data: Data
     dtype: torch.dtype
     turn: tuple[int, int] = (0, 1)
-    monitor: BalanceMonitor | None = None
     epoch_seed: Callable[[int], int] | None = None
     locator: BatchLocator | None = None
     digests: dict[int, int] | None = None
@@ -126,12 +123,7 @@ class GeneratorLoader(BatchLoader):
             self._batches = self._start_pass(epoch)
             deque(islice(self._batches, k), maxlen=0)  # when training resumes within an epoch
         for item in self._batches:
-            batch = self._make_batch(item)
-            if self.monitor and batch.samples and batch.y is not None:
-                self.monitor.observe(map_arrays(batch.y, Tensor.cpu))
-            return batch
-        if self.monitor:
-            self.monitor.finish()
+            return self._make_batch(item)
         return None
 
     def _generate(self, epoch: int) -> Iterator[Any]:

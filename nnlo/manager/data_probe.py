@@ -22,7 +22,7 @@ from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_broadca
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.local import LocalTransport
 from nnlo.comm.virtual.transport import VirtualTransport
-from nnlo.data.arrays.names import check_names, find_transposed
+from nnlo.data.arrays.names import find_transposed
 from nnlo.data.base import Arrays, Data, are_empty_labels, check_batches, count_batch, split_batch
 from nnlo.data.cut import Shares, choose_probe_rows
 from nnlo.data.datasets.batches import PyDatasetData
@@ -147,8 +147,6 @@ async def count_files(
         are_read_alike = isinstance(data, H5Data) and data.reads_stored_rows and not inspection.has_own_reader
         if are_read_alike and (fault := find_transposed(named, data.schema.names, data.schema.named_file)):
             await raise_on_all(transport, DataError(f"{fault} ({flag})"))
-        if warns and transport.rank == 0:
-            check_names(named, data.schema.names, data.schema.named_file)
     index = SampleIndex.of(files, [summary.samples for summary in summaries])
     return replace(index, real_paths=tuple(summary.real_path for summary in summaries))
 

@@ -20,9 +20,7 @@ from nnlo.combinations import GPU, GROUPS, TORCH_OPTIMIZER
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.comm.virtual.local import LocalTransport
-from nnlo.data.arrays.names import check_names
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan, ValidationDataPlan
-from nnlo.data.sources import find_names
 from nnlo.errors import OptionsError
 from nnlo.manager.data_probe import read_first_batch
 from nnlo.manager.data_setup import plan_training_data, unsharded_copy
@@ -86,13 +84,9 @@ async def plan_exchange(transport: Transport, job: JobPlan, device: str) -> tupl
 
 
 async def plan_data(transport: Transport, job: JobPlan) -> tuple[TrainingDataPlan, ValidationDataPlan | None]:
-    """Plan the batches of training and of validation, and check that both have the same columns."""
+    """Plan the batches of training and of validation."""
     train_data = await (job.kind.plan_data or plan_training_data)(transport, job)
-    val_data = await _plan_validation(transport, job, train_data)
-    if val_data and transport.rank == 0:
-        names = find_names(job.data, train_data.sample)
-        check_names([("val_data", find_names(job.val_data, val_data.sample))], names, "the training data")
-    return train_data, val_data
+    return train_data, await _plan_validation(transport, job, train_data)
 
 
 async def plan_collation(

@@ -25,7 +25,6 @@ from nnlo.adapter import adapter_of
 from nnlo.comm.agreement import all_gather_object, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
 from nnlo.comm.unasked_group import UnaskedGroup
-from nnlo.data.arrays.names import DataNames, check_names
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.micro_batches import take_micro_batches
 from nnlo.data.hdf5.files import open_file
@@ -107,7 +106,6 @@ class Predictor:
             raise DataError("--predict: the groups of features have other members in some files: predict for each kind")
         refuse_idle_amp(self.model, self.amp)
         self._left_out: set[str] = set()
-        self._dropped_item = ""
         self._keeps_lists = False
         self._open_source = 0
         self._tried_sizes: set[int] = set()
@@ -152,7 +150,9 @@ class Predictor:
         If `is_apart`, every rank computes all chunks by itself.
         """
         trained = (await all_gather_object(transport, get_trained_names(self.model) if transport.rank == 0 else {}))[0]
-        self._match_names(trained, warns=transport.rank == 0)
+        known = trained or self.sources[0].names  # the order of the training's columns, or else of the first file's
+        for source in self.sources:
+            source.reorder_columns(known)
         assignment = await assign_devices(transport, self.devices, range(transport.size), keeps_trained=True)
         device = assignment.devices[transport.rank]
         if transport.size > 1:
@@ -181,23 +181,10 @@ class Predictor:
                 gathered = [own] if is_apart else await _gather_outputs(transport, own)
                 bar.update(sum(chunk.stop - chunk.start for chunk in turn))
                 yield list(zip(turn, gathered[: len(turn)], strict=True))
-        if self._dropped_item and transport.rank == 0:
-            LOG.warning("%s", self._dropped_item)
         left_out = set().union(*await all_gather_tensors(transport, self._left_out))
         if left_out and transport.rank == 0:
             names = ", ".join(sorted(left_out))
             LOG.warning("left out of the predictions, for lack of a row for each sample along axis 0: %s", names)
-
-    def _match_names(self, trained: DataNames, warns: bool) -> None:
-        """Give tables the order of the training's columns or, if that is unknown, of the first file's."""
-        first = self.sources[0]
-        known = trained or first.names
-        for source in self.sources:
-            source.reorder_columns(known)
-        if not warns:
-            return
-        named = [(getattr(source, "file", "data"), source.names) for source in self.sources]
-        check_names(named, known, "the training data" if trained else named[0][0])
 
     def _place_model(self, device: torch.device, loan: ExitStack) -> None:
         """Move the model to `device` until `loan` is closed, unless it is there."""
@@ -291,7 +278,7 @@ class Predictor:
         return batch
 
     def _call(self, batch: Any, device: str) -> Any:
-        """The output for a batch. Notes if an array that counts as its labels could be an input as well."""
+        """The output for a batch."""
         source = self.sources[0]
         # Inputs that come as one array are no batch of the form that Lightning's hooks expect.
         is_batch = isinstance(source, DatasetInputs) and (source.is_loader or not isinstance(batch, Tensor))
@@ -309,9 +296,7 @@ class Predictor:
         if not (labels is None or first is None or isinstance(first, (tuple, list, Mapping))):
             dropped = f"the last of the {len(batch)} items of a batch is left out as its labels"
             fix = "if it is an input, give ((a, b, ...), None), or step=lambda model, batch: model(*batch)"
-            if parameter := name_array_parameter(self.model, len(batch) - 1):
-                self._dropped_item = f"{dropped}, though forward() could take it as {parameter}: {fix}"
-            else:
+            if not name_array_parameter(self.model, len(batch) - 1):
                 fix = "to choose the inputs, give a step such as step=lambda model, batch: model(batch[0])"
             advice = f"{dropped}: {fix}"
         try:

@@ -30,7 +30,6 @@ from nnlo.comm.base import Transport, World
 from nnlo.comm.unasked_group import UnaskedGroup
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.comm.virtual.world import VirtualWorld
-from nnlo.data.arrays.names import check_names
 from nnlo.data.base import DEFAULT_MICRO_BATCH
 from nnlo.data.plan import ProbeBatch, ValidationDataPlan
 from nnlo.data.sources import find_names
@@ -239,8 +238,6 @@ class Evaluator:
             fault = OptionsError(f"there is nothing to evaluate on: name a list of files ({scored_set.flag})")
             await raise_on_all(transport, fault)
         assert data is not None
-        named = [(scored_set.argument, find_names(self.job.val_data, data.sample))]
-        await run_on_rank_zero(transport, partial(check_names, named, trained, "the training data"))
         return data
 
     async def _share_first_batch(self, data: ValidationDataPlan, module: nn.Module) -> ProbeBatch:

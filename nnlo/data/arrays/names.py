@@ -2,13 +2,12 @@
 
 Names consist of JSON values, since ranks exchange them and the provenance of weights stores them.
 
-A coordinate gets a warning if it has the same values in another order, if it is sorted differently, or if it has other
-texts. Other numbers in the same direction get none, nor does another name for the samples' dimension, nor do data
-without names. Numbered columns get a warning if the training data have names.
+A resumed run is told if a coordinate has the same values in another order, is sorted differently, or has other texts.
+Other numbers in the same direction are no difference, nor is another name for the samples' dimension.
 
 If your own `load_data`, or a function from a model file's `get_features()` or `get_labels()`, transforms an array, nnlo
-compares the names as they are stored. So it warns even if your code corrects the order. Files that are read alike
-are refused if they have the same dimensions in different orders: only a `load_data` could tell them apart.
+compares the names as they are stored. Files that are read alike are refused if they have the same dimensions in
+different orders: only a `load_data` could tell them apart.
 
 The same columns in another order are read in the order of the training: by a validation, an evaluation, a prediction,
 and a further training of the model. This holds for tables, for the columns that an option picks, for the blocks of a
@@ -19,12 +18,10 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias, TypedDict
 
 import numpy as np
-
-from nnlo.logs import warn_once
 
 #: The most names or values that a message lists.
 _LISTED = 12
@@ -175,22 +172,7 @@ def find_difference(names: DataNames, known: DataNames, subject: str, source: st
             finding = f"{subject}: the {what} are {own_text}, but {other_text} in {source}"
             message = f"{finding}: they are matched by position: if that is wrong, {fix}"
             differences.append(Difference(message, is_reordered))
-    return _choose_gravest(differences)
-
-
-def check_names(sets: Sequence[tuple[str, DataNames]], known: DataNames, source: str) -> None:
-    """Warn if sets of data differ from the data that they should match.
-
-    No difference is refused: a pointwise model does not depend on the order, and the user's code may correct it.
-
-    Args:
-        sets: What messages call each set, such as its file, and its names.
-        known: The names to compare with.
-        source: What messages call the data that `known` is from.
-    """
-    found = (find_difference(names, known, subject, source) for subject, names in sets)
-    if difference := _choose_gravest(filter(None, found)):
-        warn_once(difference.message)
+    return max(differences, key=lambda difference: difference.is_reordered, default=None)
 
 
 def find_transposed(files: Sequence[tuple[str, DataNames]], known: DataNames, source: str) -> str:
@@ -207,10 +189,6 @@ def find_transposed(files: Sequence[tuple[str, DataNames]], known: DataNames, so
 def _is_transposed(dimensions: list[str], known: list[str]) -> bool:
     """Whether the same dimensions are in another order. That of the samples often has another name in each set."""
     return dimensions[1:] != known[1:] and any(sorted(dimensions[first:]) == sorted(known[first:]) for first in (0, 1))
-
-
-def _choose_gravest(differences: Iterable[Difference]) -> Difference | None:
-    return max(differences, key=lambda difference: difference.is_reordered, default=None)
 
 
 def _compare(own: ArrayNames, other: ArrayNames) -> Iterator[tuple[str, str, str, str, bool]]:

@@ -8,8 +8,8 @@ are not told the batch size. For them, the doubt can arise for any list of array
 
 If the doubt remains, nnlo reads the list as it has read it in an earlier batch without doubt. Otherwise it takes for
 fields what torch's default `collate_fn` has made, a batch such as `(x, y)`, and items that differ in their class, dtype
-or number of axes. A list of up to four arrays that have more rows than the list has items counts as fields too, with a
-warning. nnlo rejects any other list, such as the three RGB images.
+or number of axes. A list of up to four arrays that have more rows than the list has items counts as fields too.
+nnlo rejects any other list, such as the three RGB images.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ from torch import Tensor
 
 from nnlo.combinations import NO_ROWS, TWO_READINGS, refuse
 from nnlo.errors import OptionsError
-from nnlo.logs import warn_once
 from nnlo.tensors.gather.parts import PerSample
 from nnlo.tensors.structure import is_array, is_tensordict, list_arrays, map_leaves
 
@@ -36,7 +35,7 @@ _PER_SAMPLE = -1
 _TOP = ""
 #: A full batch, which shows that the samples lie along the first axis, is expected among so many first batches.
 FIRST_BATCHES = 16
-#: Batches seldom have more like fields, or images more channels. This decides what is said, never how a batch is cut.
+#: Batches seldom have more like fields, or images more channels.
 _FEW = 4
 BY_INDICES = "give run.split() the indices of the samples"
 UNPREPARED = "leave the loader unprepared, and give run.split() each array or the indices of the samples"
@@ -52,7 +51,7 @@ class BatchLayout:
     Attributes:
         way: How the user can train on a batch that is refused.
         stacks: Whether lists of arrays are known to hold fields, as those of torch's `default_collate` do.
-        warns: Whether this worker logs the warnings.
+        warns: Whether this worker says so if it has to leave a batch whole.
         lengths: By their places, what the arrays and lists of earlier batches have shown. Checkpoints hold this.
         flag: The option for which the batches are cut, which a refusal names.
     """
@@ -138,15 +137,14 @@ class BatchLayout:
             return
         is_usual = place == _TOP and are_arrays and len(items) <= 2
         has_more_rows = are_arrays and rows > len(items)
+        if len(items) <= _FEW and (is_usual or has_more_rows):
+            return
         way = self.way if self.way == BY_INDICES or rows != len(items) else f"choose another batch size, or {self.way}"
         shape = tuple(list_arrays(items)[0].shape)
         doubt = (
             f"{name_entry(batch, place)} may hold {len(items)} samples, or arrays like {shape} whose rows are samples"
         )
-        if len(items) > _FEW or not (is_usual or has_more_rows):
-            refuse(TWO_READINGS, flag=self.flag, doubt=doubt, way=way)
-        if self.warns and not (is_usual and has_more_rows and rows > _FEW):
-            warn_once(f"{doubt}; nnlo cuts rows: if that is right, put them in a dict; else {way}")
+        refuse(TWO_READINGS, flag=self.flag, doubt=doubt, way=way)
 
 
 def list_entries(batch: Any) -> list[Any]:

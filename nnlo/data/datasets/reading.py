@@ -156,7 +156,7 @@ class PartKeys(list[Any]):
             raise_if_io_error("collating a batch", error)
             # A collate_fn may count on the size of its batch, as one that mixes pairs of samples does.
             whole = self._collate(collate, self._read_samples(get_samples, slice(0, len(self))), cut[0])
-            if not has_rows(whole, len(self), BatchLayout(warns=False)):
+            if not has_rows(whole, len(self), BatchLayout()):
                 raise
             return whole
 
@@ -347,5 +347,5 @@ class TeamKeys(PartKeys):
         if 0 < kept <= sum(present) and differs_only_in_rows(whole, apart[0]) and fits(whole, kept):
             cut = [rows for rows in divide_rows(kept, given) if rows.start < rows.stop]
             sizes = [rows.stop - rows.start for rows in cut]
-            return list(zip(take_rows(whole, cut, BatchLayout(warns=False)), sizes, strict=True))
+            return list(zip(take_rows(whole, cut, BatchLayout()), sizes, strict=True))
         return list(zip(apart, sizes, strict=True)) if is_joined_from(whole, apart, sum(present)) else []

@@ -14,7 +14,6 @@ from numpy.typing import NDArray
 from nnlo.data.base import Arrays, Data, Span, as_list
 from nnlo.data.index import SampleIndex
 from nnlo.errors import DataError
-from nnlo.logs import LOG
 
 #: The `label_skew` above which the user is warned: with two classes of equal size, groups with shares of 75 to 25.
 HARMFUL_SKEW = 0.25
@@ -26,10 +25,6 @@ _LONGEST_LABEL = 4096
 _EXAMINED_SAMPLES = 16384
 #: Spans that begin in the same range of this many rows are asked for together: the rows between them may be read too.
 _NEARBY_ROWS = 4096
-#: Consecutive batches of a generator are examined together until they have this many samples.
-_GROUP_SAMPLES = 32
-#: The most samples of a generator that are watched.
-_WATCHED_SAMPLES = 1 << 20
 #: The labels that are kept of all files together, and at least of each one.
 _ALL_LABELS = 1 << 16
 _LEAST_LABELS = 64
@@ -106,51 +101,6 @@ def label_skew(groups: Sequence[NDArray[Any]], classifies: bool) -> float:
     per_sample = float(np.sum(counts / group_sizes[cell_group] * counts / class_sizes[cell_class])) - 1
     degrees_of_freedom = (len(groups) - 1) * (len(class_sizes) - 1)
     return max(0.0, per_sample - (degrees_of_freedom + 4 * math.sqrt(2 * degrees_of_freedom)) / len(values))
-
-
-class BalanceMonitor:
-    """Watches the classes in the first epoch of a user's generator, and warns once if its batches are not mixed.
-
-    Args:
-        name: The name of the generator's class.
-    """
-
-    def __init__(self, name: str) -> None:
-        self._name = name
-        self._groups: list[NDArray[Any]] = []
-        self._samples = 0
-        self._next_check = 1024
-        self._is_watching = True
-
-    def observe(self, labels: Arrays) -> None:
-        """Record a batch's labels. Long epochs are checked on the way, each time the samples have doubled."""
-        if not self._is_watching or not has_simple_labels(labels):
-            return
-        values = label_values(labels, classifies=True)
-        self._samples += len(values)
-        if self._groups and len(self._groups[-1]) < _GROUP_SAMPLES:
-            values = np.concatenate([self._groups.pop(), values])
-        self._groups.append(values)
-        if self._samples >= _WATCHED_SAMPLES:
-            self.finish()
-        elif self._samples >= self._next_check:
-            self._next_check *= 2
-            self._check()
-
-    def finish(self) -> None:
-        """Check the batches seen, and stop watching."""
-        self._check()
-        self._is_watching = False
-        self._groups = []
-
-    def _check(self) -> None:
-        if self._is_watching and self._groups and label_skew(self._groups, classifies=True) > HARMFUL_SKEW:
-            self._is_watching = False
-            LOG.warning(
-                "the batches of generate_data() of %s are far from the overall shares of the classes, which harms "
-                "training: shuffle the samples of all files together there, or override load_data() instead",
-                self._name,
-            )
 
 
 class LabelSample:

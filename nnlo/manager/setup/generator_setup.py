@@ -26,7 +26,6 @@ from nnlo.data.datasets.reading import Reading
 from nnlo.data.datasets.self_sharding import depends_on_worker
 from nnlo.data.datasets.wrappers import IterableData
 from nnlo.data.loader import GeneratorLoader, RewindingGeneratorLoader, RowsLoader, join_sides, mix_seed
-from nnlo.data.order.balance import BalanceMonitor
 from nnlo.data.order.first_pass import EndlessWatcher
 from nnlo.data.order.replay_check import ReplayCheck
 from nnlo.data.plan import BatchRange, LoaderFactory, ProbeBatch, TrainingDataPlan, ValidationDataPlan, ValidationSource
@@ -104,13 +103,13 @@ async def plan_generator(
         job: The job, with its files.
         data: This rank's copy of the generator's object.
         unsharded: A copy that reads all files.
-        checks_balance: Whether to warn of batches whose classes are not mixed.
+        checks_balance: Whether to warn of a worker whose files have only one class.
 
     Raises:
         DataError, OptionsError: On every rank.
     """
     if job.splits_batches:
-        return await _plan_split_generator(transport, job, unsharded, data.worker, checks_balance)
+        return await _plan_split_generator(transport, job, unsharded, data.worker)
     data.file_names = job.train_files[data.worker :: data.num_workers]
     await _begin_first_epoch(transport, job, data)
     data, starts = await share_object(transport, job, data)
@@ -142,8 +141,6 @@ async def plan_generator(
         measured = BatchRange(partial(loader, copy_with_own_list(data), locator=locator))
     else:
         measured = BatchRange(partial(choose_evaluation_loader(data, seed), unsharded, epoch_seed=epoch_seed))
-    is_monitored = checks_balance and transport.rank == job.topology.leads[0]
-    monitor = BalanceMonitor(type(data).__name__) if is_monitored else None
     # One that shards itself may rely on drawing what the other workers draw.
     has_own_order = starts and probe.draws and probe.shards_files and not data.shards_itself
     watchers = [
@@ -154,7 +151,6 @@ async def plan_generator(
     make_loader = partial(
         loader,
         data,
-        monitor=monitor,
         keeps_reading_thread=probe.in_turn and not probe.draws,
         locator=locator,
         digests=digests if len(distinct_orders) == 1 else None,
@@ -191,9 +187,7 @@ async def _reject_own_shards(transport: Transport, job: JobPlan, fault: str) -> 
     await run_on_all(transport, partial(refuse, OWN_SHARDS, fault=fault))
 
 
-async def _plan_split_generator(
-    transport: Transport, job: JobPlan, data: Data, worker: int, checks_balance: bool
-) -> TrainingDataPlan:
+async def _plan_split_generator(transport: Transport, job: JobPlan, data: Data, worker: int) -> TrainingDataPlan:
     """Return the data plan for `split_batches`: each worker runs the whole generator, and keeps its part of a batch."""
     await _begin_first_epoch(transport, job, data)
     data, starts = await share_object(transport, job, data)
@@ -217,7 +211,6 @@ async def _plan_split_generator(
     turn = (worker, workers) if is_worker else (0, 1)
     loader = GeneratorLoader if is_worker else choose_evaluation_loader(data, seed)
     measured = BatchRange(partial(loader, copy_with_own_list(data), turn=turn, epoch_seed=epoch_seed))
-    monitor = BalanceMonitor(type(data).__name__) if checks_balance and worker == 0 else None
     alone = BatchLocator(0, 1, batches)
     watchers = watch_count(transport, job, data, probe.sample, [samples])
     replay_check = ReplayCheck()
@@ -231,7 +224,6 @@ async def _plan_split_generator(
     make_whole = partial(
         whole_loader,
         data,
-        monitor=monitor,
         epoch_seed=epoch_seed,
         keeps_reading_thread=probe.in_turn and not probe.draws,
         locator=alone,

@@ -222,7 +222,7 @@ def test_a_callback_counts_on_after_resumes_within_and_between_epochs():
     assert_same(model, expected)
 
 
-def test_a_resume_keeps_new_settings_of_callbacks_and_warns_of_lost_lists():
+def test_a_resume_keeps_new_settings_of_callbacks():
     class Losses(Decay):
         def on_train_begin(self, logs):
             super().on_train_begin(logs)
@@ -236,8 +236,7 @@ def test_a_resume_keeps_new_settings_of_callbacks_and_warns_of_lost_lists():
         stop = keras.callbacks.EarlyStopping("loss", min_delta=100, patience=4 + epochs)
         history = nnlo.fit(build(), (X, Y), epochs=epochs, callbacks=[own, stop], checkpoint="cp", restore="auto")
     assert (own.pace, own.batches, stop.patience, stop.wait, stop.best_epoch) == (2, 2, 6, 1, 0)
-    (warning,) = history["warnings"]
-    assert "callback Losses resumes without its earlier losses" in warning
+    assert not history.get("warnings")
 
 
 def build_for_search(rate):

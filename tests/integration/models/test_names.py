@@ -129,22 +129,21 @@ def test_tables_in_a_dict_and_tables_of_labels_are_read_by_name(caplog):
 
 
 @pytest.mark.parametrize("names", [["a", "b", "c"], ["eta", "phi", "mass"]])
-def test_other_columns_are_read_by_position_with_a_warning(names, caplog):
+def test_other_columns_are_read_by_position(names, caplog):
     model = nn.Linear(3, 2)
     other = make_records(names, names)
     history = nnlo.fit(model, (make_records(), Y), (other, Y), **OPTIONS)
     assert history["epochs"][-1]["val_loss"] == compute_loss(model)
     torch.testing.assert_close(nnlo.predict(model, other), model(torch.tensor(X)))
-    both = f"the columns are ({', '.join(names)}), but (pt, eta, phi) in the training data"
-    assert [text.split(": ")[:2] for text in list_warnings(caplog)] == [["val_data", both], ["data", both]]
+    assert list_warnings(caplog) == []
 
 
-def test_columns_that_are_only_numbered_are_read_by_position_with_a_warning(caplog):
+def test_columns_that_are_only_numbered_are_read_by_position(caplog):
     model = nn.Linear(3, 2)
     train, val = (make_records(names, names) for names in (["2", "0", "1"], ["0", "1", "2"]))
     history = nnlo.fit(model, (train, Y), (val, Y), **OPTIONS)
     assert history["epochs"][-1]["val_loss"] == compute_loss(model)
-    assert ["matched by position" in text for text in list_warnings(caplog)] == [True]
+    assert list_warnings(caplog) == []
 
 
 @pytest.mark.parametrize("ranks", [1, 3])
@@ -259,6 +258,15 @@ def make_grid_model():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("use", ["validation", "training"])
+def test_transposed_files_are_refused(use):
+    first = write_grids("a.nc")
+    other = write_grids("b.nc", ("time", "lon", "lat"))
+    with pytest.raises(DataError, match=r"\(time, lon, lat\), but \(time, lat, lon\) in a.nc: store them in one order"):
+        nnlo.fit(make_grid_model(), *([[first, other]] if use == "training" else [first, other]), **OPTIONS)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "orders"),
     [
@@ -266,45 +274,33 @@ def make_grid_model():
         ({"lat": (30.0, 20.0, 10.0)}, r"lat are \(30.0, 20.0, 10.0\), but \(10.0, 20.0, 30.0\)"),
     ],
 )
-@pytest.mark.parametrize("use", ["validation", "training", "open file", "netCDF4", "xarray", "prediction"])
-def test_dimensions_and_coordinates_in_another_order_are_noticed(use, changes, orders, caplog):
+@pytest.mark.parametrize("library", ["h5py", "netCDF4", "xarray"])
+def test_a_further_training_notices_another_order_of_dimensions_and_coordinates(library, changes, orders, caplog):
     model = make_grid_model()
-    first = write_grids("a.nc")
-    other = write_grids("b.nc", **changes)
-    if use == "prediction":
-        nnlo.fit(model, first, **OPTIONS)
-    open_file = import_netcdf().Dataset if use == "netCDF4" else h5py.File
-    if use == "xarray":
+    nnlo.fit(model, write_grids("a.nc"), **OPTIONS)
+    open_file = import_netcdf().Dataset if library == "netCDF4" else h5py.File
+    if library == "xarray":
         open_file = pytest.importorskip("xarray").open_dataset
-    with open_file(other) as file:
-        if use == "prediction":
-            nnlo.predict(model, other)
-        elif "dimensions" in changes and use in ("training", "validation"):
-            with pytest.raises(DataError, match=f"{orders} in a.nc: store them in one order"):
-                nnlo.fit(model, *([[first, other]] if use == "training" else [first, other]), **OPTIONS)
-            return
-        elif use == "training":
-            nnlo.fit(model, [first, other], **OPTIONS)
-        else:
-            nnlo.fit(model, first, other if use == "validation" else (file["features"], Y), **OPTIONS)
+    with open_file(write_grids("b.nc", **changes)) as file:
+        nnlo.fit(model, (file["features"], Y), **OPTIONS)
     [warning] = list_warnings(caplog)
     assert re.search(orders, warning)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("changes", "warnings"),
+    "changes",
     [
-        ({"dimensions": ("sample", "lat", "lon"), "lat": (40, 50, 60)}, 0),
-        ({"dimensions": ("time", "y", "x")}, 1),
-        ({"lat": (60, 50, 40)}, 1),
-        ({"lat": (1_700_000_000, 1_700_000_001, 1_700_000_002)}, 0),
+        {"dimensions": ("sample", "lat", "lon"), "lat": (40, 50, 60)},
+        {"dimensions": ("time", "y", "x")},
+        {"lat": (60, 50, 40)},
+        {"lat": (1_700_000_000, 1_700_000_001, 1_700_000_002)},
     ],
 )
-def test_other_dimensions_and_regions_are_read_by_position(changes, warnings, caplog):
+def test_other_dimensions_and_regions_are_read_by_position(changes, caplog):
     history = nnlo.fit(make_grid_model(), write_grids("a.nc"), write_grids("b.nc", **changes), **OPTIONS)
     assert len(history["epochs"]) == 1
-    assert ["matched by position" in text for text in list_warnings(caplog)] == [True] * warnings
+    assert list_warnings(caplog) == []
 
 
 @pytest.mark.slow
@@ -317,7 +313,7 @@ def test_a_subclass_may_correct_the_order_itself(caplog):
     files = [write_grids("a.nc"), write_grids("b.nc", lat=(30, 20, 10))]
     manager = nnlo.MPIManager(None, Flipping(12), nnlo.Algo("sgd"), Built(make_grid_model), 1, files, None, output=None)
     assert manager.train()["epochs"][0]["samples"] == 48
-    assert caplog.text.count("matched by position") == 1
+    assert "matched by position" not in caplog.text
 
 
 @pytest.mark.slow

@@ -223,13 +223,12 @@ def test_a_squeezed_batch_of_one_sample_keeps_its_row(width):
         torch.testing.assert_close(outputs, {"y": X[:5, :width].squeeze()})
 
 
-def test_a_last_array_that_forward_could_take_is_not_dropped_in_silence(caplog):
+def test_the_last_array_is_the_labels_unless_the_call_says_otherwise(caplog):
     model = Returning(lambda x, mask=None: x if mask is None else x * mask)
     torch.testing.assert_close(nnlo.predict(model, ((X, X > 0), None)), X.relu())
     torch.testing.assert_close(nnlo.predict(model, (X, X > 0), step=lambda model, batch: model(*batch)), X.relu())
-    assert not caplog.text
     torch.testing.assert_close(nnlo.predict(model, (X, X > 0)), X)
-    assert "could take it as mask" in caplog.text
+    assert not caplog.text
 
 
 def test_a_key_that_may_be_meant_for_a_parameter_is_not_dropped():

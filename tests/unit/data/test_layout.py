@@ -167,11 +167,10 @@ def test_a_list_with_two_readings_is_refused(batch):
 
 
 @pytest.mark.parametrize("kind", [list, tuple])
-@pytest.mark.parametrize(("fields", "rows", "warnings"), [(1, 8, 0), (2, 8, 0), (2, 2, 1), (2, 3, 1), (3, 4, 1)])
-def test_a_few_like_arrays_are_fields_with_a_warning_if_they_could_be_images(kind, fields, rows, warnings):
+@pytest.mark.parametrize(("fields", "rows"), [(1, 8), (2, 8), (2, 2), (2, 3), (3, 4)])
+def test_a_few_like_arrays_are_fields(kind, fields, rows):
     batch = kind(make_images(fields, channels=rows))
-    part, texts = cut_unknown(batch)
-    assert (part, len(texts)) == (describe(kind(array[:1] for array in batch)), warnings if kind is list else 0)
+    assert cut_unknown(batch) == (describe(kind(array[:1] for array in batch)), [])
 
 
 @pytest.mark.parametrize("samples", [2, 3, 4])

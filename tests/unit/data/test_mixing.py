@@ -19,7 +19,7 @@ from nnlo.data.order.balance import label_skew, read_label_groups
 from nnlo.data.order.shuffle import MIXING_LEVELS, StratifiedShuffle, StreamedShuffle, WindowShuffle, stretch_edges
 from nnlo.data.partition import SampleSubset
 from nnlo.errors import DataError
-from tests.support.jobs import Batches, cut, train_here
+from tests.support.jobs import train_here
 
 CLASSES = 4
 SAMPLES = 4000
@@ -275,15 +275,6 @@ def test_one_warning_where_files_cannot_be_mixed(tmp_path, large, monkeypatch, c
 def test_classes_that_a_data_split_separates_are_no_reason_to_warn(tmp_path, large, caplog):
     train(H5Data(BATCH), write(tmp_path, 4), data_split="label")
     assert WARNING not in caplog.text
-
-
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize(("labels", "warnings"), [(SORTED, 1), (np.eye(CLASSES)[SORTED], 1), (MIXED, 0)])
-@pytest.mark.parametrize("batch", [4, 100])
-@pytest.mark.slow
-def test_one_warning_for_a_generator_that_does_not_mix(labels, warnings, batch, caplog):
-    train(Batches(cut(FEATURES[::5], labels[::5], [batch] * (800 // batch))), epochs=2)
-    assert caplog.text.count(WARNING) == warnings
 
 
 @pytest.mark.parametrize(("classes", "files", "warnings"), [(100, 1, 1), (4, 1, 0), (10, 10, 0)])
