@@ -13,15 +13,15 @@ import json
 import math
 import os
 import warnings
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Collection, Sequence
+from contextlib import nullcontext, suppress
 from numbers import Integral, Real
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from nnlo.adapter import KERAS_SUFFIXES, is_keras, restores_weights
 from nnlo.errors import OptionsError, describe_error
@@ -104,7 +104,7 @@ class KerasCallbacks(ScoreKeeper):
         self._aliases: set[str] = set()
         self._states: list[_CallbackState] = []
         self._fresh_starts: list[FreshStart] = []
-        self._checkpoint_names = _CheckpointNames()
+        self._written: set[Path] = set()  # a file system's clock may be too coarse to show a second write
         self._epoch: int | None = None
         self._first_batch: int | None = None
         self.may_save_optimizer = any(map(_may_save_optimizer, callbacks))
@@ -235,10 +235,28 @@ class KerasCallbacks(ScoreKeeper):
                 callback.on_epoch_end(epoch, training_logs)
             logs.update(training_logs)  # it adds the learning rate
         elif is_keras(callback, "ModelCheckpoint"):
-            with self._checkpoint_names.add_to(Path(_find_replaced_path(callback, epoch, logs)), self.manager.model):
-                callback.on_epoch_end(epoch, logs)
+            self._save_with_names(callback, epoch, logs)
         else:
             callback.on_epoch_end(epoch, logs)
+
+    def _save_with_names(self, callback: Any, epoch: int, logs: Logs) -> None:
+        """Let a `ModelCheckpoint` end the epoch, and add the names of the columns to its file, for predictions."""
+        path = Path(_find_replaced_path(callback, epoch, logs))
+        names = get_trained_names(self.manager.model)
+        before = _find_change_time(path)
+        callback.on_epoch_end(epoch, logs)
+        if not names or path.suffix not in KERAS_SUFFIXES or (after := _find_change_time(path)) is None:
+            return
+        if after != before:
+            self._written.add(path)
+        if path in self._written and not read_provenance(path):
+            try:
+                add_provenance(path, json.dumps({"names": names}))
+            except OSError as error:
+                warn_once(
+                    f"the order of the columns cannot be stored in '{path}' ({describe_error(error)}): to predict "
+                    "from this file, give the columns in the order of the training"
+                )
 
     def _select(self, logs: Logs) -> Logs:
         """The loss and the metrics of an entry in the history, also under Keras' names."""
@@ -477,36 +495,6 @@ def _as_number(value: object) -> float | None:
     if isinstance(value, Integral):
         return value if isinstance(value, bool) else int(value)
     return float(value) if isinstance(value, Real) else None
-
-
-class _CheckpointNames:
-    """Adds the names of the training's columns to the files of Keras' `ModelCheckpoint`, for later predictions."""
-
-    def __init__(self) -> None:
-        self._written: set[Path] = set()  # a file system's clock may be too coarse to show a second write
-
-    @contextmanager
-    def add_to(self, path: Path, module: nn.Module) -> Iterator[None]:
-        """A context in which Keras may write `path`. A file that Keras does not write stays as it is."""
-        names = get_trained_names(module)
-        if not names or path.suffix not in KERAS_SUFFIXES:
-            yield
-            return
-        before = _find_change_time(path)
-        yield
-        after = _find_change_time(path)
-        if after is None:
-            return
-        if after != before:
-            self._written.add(path)
-        if path in self._written and not read_provenance(path):
-            try:
-                add_provenance(path, json.dumps({"names": names}))
-            except OSError as error:
-                warn_once(
-                    f"the order of the columns cannot be stored in '{path}' ({describe_error(error)}): to predict "
-                    "from this file, give the columns in the order of the training"
-                )
 
 
 def _find_change_time(path: Path) -> int | None:

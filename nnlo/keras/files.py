@@ -184,9 +184,6 @@ def _list_layers(document: dict[str, Any]) -> Iterator[_Layer]:
         names = [name for name in config if name not in _IDLE_SETTINGS and not name.endswith(_IDLE_ENDINGS)]
         yield kind, {name: config[name] for name in names if not isinstance(config[name], dict)}
         for name in names:
-            if _is_layer(config[name]):
+            inner = config[name].get("config") if isinstance(config[name], dict) else None
+            if isinstance(inner, dict) and "trainable" in inner:
                 yield from _list_layers(config[name])
-
-
-def _is_layer(setting: Any) -> bool:
-    return isinstance(setting, dict) and isinstance(setting.get("config"), dict) and "trainable" in setting["config"]

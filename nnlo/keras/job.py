@@ -25,7 +25,7 @@ from nnlo.model import LOSSES, METRICS, Loss, Metric, get_metrics
 from nnlo.model.batch_step import BatchStep, StepResult
 from nnlo.model.builder import ModelPytorch
 from nnlo.model.checks import run_step, with_input_names
-from nnlo.model.global_batch.reductions import LossReduction, combine_reductions, find_reduction
+from nnlo.model.global_batch.reductions import combine_reductions, find_reduction
 from nnlo.model.inspect.state import preserve_state
 from nnlo.model.label_weights import BALANCED, Weighting
 from nnlo.model.losses import find_keras_loss, is_library_loss
@@ -63,7 +63,7 @@ def adapt_to_keras(job: JobPlan, module: KerasModule, sample: ProbeBatch, warns:
     link, metrics = _choose_metrics(job, bare_step, loss)
     step = replace(bare_step, link=link, moves_classes=link == "softmax" and loss.name != "kl_divergence")
     if step.is_compiled and model.loss is not None and not _overrides(model, "compute_loss"):
-        step = replace(step, reduction=_find_compiled_reduction(model))
+        step = replace(step, reduction=combine_reductions(map(find_reduction, _list_compiled_losses(model))))
 
     has_step_function = bool(step.function(validates=True))
     if job.has_default_metrics and not has_step_function and (step.is_compiled or not step.weighting.flags):
@@ -71,7 +71,9 @@ def adapt_to_keras(job: JobPlan, module: KerasModule, sample: ProbeBatch, warns:
 
     metrics = tuple(_on_probabilities(metric, link) for metric in metrics)
     has_default_metrics = job.has_default_metrics and has_step_function
-    adapted = job.add(loss=_name_loss(loss, step).with_step(step), metrics=metrics)
+    if type(loss) is Loss and step.moves_classes and loss.name in LOSSES:
+        loss = replace(loss, name=f"Keras' {loss.name}")  # this name settles the axis of the classes
+    adapted = job.add(loss=loss.with_step(step), metrics=metrics)
     adapted = _choose_optimizers(adapted.add(has_default_metrics=has_default_metrics), model)
     if warns:
         _refuse_unread_compile(job)
@@ -93,21 +95,18 @@ def _settle_loss(job: JobPlan, module: KerasModule, sample: ProbeBatch) -> Keras
 
 def _choose_metrics(job: JobPlan, step: KerasStep, loss: Loss) -> tuple[str, tuple[Metric, ...]]:
     """The entry of `_LINKS` that the step has to undo to get logits, or "", and the metrics that nnlo computes."""
-    metrics = _fit_metrics_to_compiled(job, loss) if step.is_compiled else job.metrics
+    metrics = job.metrics
+    if step.is_compiled and job.has_default_metrics:  # Keras computes them all
+        metrics = ()
+    elif step.is_compiled:  # those that the user has named, for the compiled loss
+        names = {metric.name for metric in metrics if _is_built_in(metric) and metric.name in METRICS}
+        metrics = tuple(get_metrics([metric.name], loss)[0] if metric.name in names else metric for metric in metrics)
     if step.training or (step.is_compiled and not metrics):
         return "", metrics
     link = _LINKS.get(loss.name, "")
     if link == "sigmoid" and job.has_default_metrics and metrics:
         return link, (replace(get_metrics(["binary_acc"], loss)[0], name="acc"),)
     return link, metrics
-
-
-def _fit_metrics_to_compiled(job: JobPlan, loss: Loss) -> tuple[Metric, ...]:
-    """The metrics that the user has named, for the compiled loss. By default, Keras computes them all."""
-    if job.has_default_metrics:
-        return ()
-    names = {metric.name for metric in job.metrics if _is_built_in(metric) and metric.name in METRICS}
-    return tuple(get_metrics([metric.name], loss)[0] if metric.name in names else metric for metric in job.metrics)
 
 
 def _make_tracker(
@@ -119,13 +118,6 @@ def _make_tracker(
     taken = ["loss", *(metric.name for metric in (*metrics, *unused))]
     tracker.find_metrics(partial(_validate, module, loss.with_step(replace(step, tracker=tracker)), sample), taken)
     return tracker if tracker.validation_names else None
-
-
-def _name_loss(loss: Loss, step: KerasStep) -> Loss:
-    """The loss under a name that settles the axis of the classes, if the step moves them."""
-    if type(loss) is Loss and step.moves_classes and loss.name in LOSSES:
-        return replace(loss, name=f"Keras' {loss.name}")
-    return loss
 
 
 def make_keras_step(job: JobPlan, module: KerasModule, sample: ProbeBatch) -> KerasStep:
@@ -217,18 +209,11 @@ def has_users_loss(model: Any) -> bool:
     return _overrides(model, "compute_loss") or not all(map(is_library_loss, _list_compiled_losses(model)))
 
 
-def _find_compiled_reduction(model: Any) -> LossReduction:
-    return combine_reductions(map(find_reduction, _list_compiled_losses(model)))
-
-
 def _list_compiled_losses(model: Any) -> list[Any]:
-    losses = import_keras().tree.flatten(getattr(model, "loss", None))
-    return [_resolve_loss(loss) for loss in losses if loss is not None]
-
-
-def _resolve_loss(loss: Any) -> Any:
-    """The function or object for a loss of `compile()`. Keras chooses among its cross entropies for these two names."""
-    return import_keras().losses.get("categorical_crossentropy" if loss in ("crossentropy", "ce") else loss)
+    """The function or object for each loss of `compile()`. Keras chooses among its cross entropies for two names."""
+    keras = import_keras()
+    losses = [loss for loss in keras.tree.flatten(getattr(model, "loss", None)) if loss is not None]
+    return [keras.losses.get("categorical_crossentropy" if loss in ("crossentropy", "ce") else loss) for loss in losses]
 
 
 def _accuracy(labels: Tensor, output: Tensor, threshold: float, is_binary: bool) -> Any:
@@ -317,9 +302,12 @@ def _is_other_loss(stored: Any, loss: Loss) -> bool:
 
 
 def _warn_of_other_loss(loss: Loss, model: Any, step: KerasStep) -> None:
-    if step.is_compiled or not _has_compiled_loss(model):
+    # `model.loss` does not tell whether `compile()` was given a loss, since a subclass may assign to it.
+    stored = getattr(model, "_compile_config", None)
+    arguments = {} if stored is None else stored.config
+    if step.is_compiled or arguments.get("loss") is None:
         return
-    if step.training or not _is_compiled_loss(loss, model):
+    if step.training or not _is_compiled_loss(loss, arguments):
         used = "the step's loss" if step.training else loss.name
         LOG.warning("the loss of the model's compile() is not used, since nnlo trains %s: choose with --loss", used)
 
@@ -341,26 +329,14 @@ def _warn_of_unused(job: JobPlan, model: Any, step: KerasStep) -> None:
         )
 
 
-def _has_compiled_loss(model: Any) -> bool:
-    """Whether `compile()` was given a loss. `model.loss` does not tell, since a subclass may assign to it."""
-    return _read_compile_arguments(model).get("loss") is not None
-
-
-def _is_compiled_loss(loss: Loss, model: Any) -> bool:
+def _is_compiled_loss(loss: Loss, arguments: Mapping[str, Any]) -> bool:
     """Whether `compile()` has `loss` for each output, as a name, a function or an object, and no weights for them."""
-    arguments = _read_compile_arguments(model)
     if arguments.get("loss_weights") is not None:
         return False
     try:
         return all(_is_same(loss, compiled) for compiled in import_keras().tree.flatten(arguments.get("loss")))
     except Exception:  # Keras checks a loss only at its first use, so an unused loss may be anything
         return False
-
-
-def _read_compile_arguments(model: Any) -> dict[str, Any]:
-    """The arguments of Keras' own `compile()`; empty if that method has not run."""
-    stored = getattr(model, "_compile_config", None)
-    return {} if stored is None else dict(stored.config)
 
 
 def _is_same(loss: Loss, compiled: Any) -> bool:

@@ -51,22 +51,20 @@ class _SharedModel:
         """Name the variables by position, as Keras' own names depend on what the process has built before."""
         self.layers = self.model._flatten_layers()
         for layer in self.layers:
-            _check_layer(layer)
+            if getattr(layer, "stateful", False):
+                raise OptionsError(
+                    f"Keras layer '{layer.name}' is stateful, and a worker's batches do not follow one another: give "
+                    "it stateful=False"
+                )
+            if is_keras(layer, "TorchModuleWrapper"):
+                raise OptionsError(
+                    f"Keras layer '{layer.name}' wraps a torch module: use Keras layers alone, or torch alone"
+                )
         self.seeds.add_layers(self.layers)
         for position, variable in enumerate(self.model.weights):
             name = f"{position}_{re.sub(r'_[0-9]+$', '', variable.name).replace('.', '_')}"
             self.variables[name] = variable
             self.own_tensors[name] = variable._value
-
-
-def _check_layer(layer: Any) -> None:
-    if getattr(layer, "stateful", False):
-        raise OptionsError(
-            f"Keras layer '{layer.name}' is stateful, and a worker's batches do not follow one another: give it "
-            "stateful=False"
-        )
-    if is_keras(layer, "TorchModuleWrapper"):
-        raise OptionsError(f"Keras layer '{layer.name}' wraps a torch module: use Keras layers alone, or torch alone")
 
 
 class KerasModule(WrappedModel):

@@ -42,8 +42,6 @@ class PooledMoments:
     """Stands for the `_moments` of a layer, and returns the mean and the variance of all workers' samples.
 
     Args:
-        layer: A layer of the model, at any depth.
-        group: The workers.
         number: The layer's number among those that are synchronised, from 1.
     """
 

@@ -72,12 +72,7 @@ def code_error(name: str) -> OptionsError:
 
 
 class OldModelReader:
-    """Creates the layers of a JSON document, and calls them as it says.
-
-    Args:
-        keras: The module.
-        custom_objects: The user's classes and functions by name.
-    """
+    """Creates the layers of a JSON document, and calls them as it says."""
 
     def __init__(self, keras: Any, custom_objects: Mapping[str, Any]) -> None:
         self._keras = keras
@@ -248,16 +243,6 @@ def _upgrade_config(keras: Any, cls: type, config: Config) -> Config:
     """Translate the old `config` of a built-in Keras class into the arguments that compute the same in Keras 3."""
     kind = cls.__name__
     config = {_KEYS_OF_KERAS_1.get(key, key): value for key, value in config.items()}
-    _upgrade_special_keys(kind, config)
-    known = {*inspect.signature(cls.__init__).parameters, *_OF_ALL_LAYERS}  # type: ignore[misc]
-    return {
-        key: _upgrade_value(keras, key, value)
-        for key, value in config.items()
-        if key in known or (value and key not in _OBSOLETE and (key, value) != ("groups", 1))
-    }
-
-
-def _upgrade_special_keys(kind: str, config: Config) -> None:
     if "output_dim" in config and kind != "Embedding":
         config["units"] = config.pop("output_dim")
     if sizes := [key for key in ("nb_row", "nb_col", "kernel_dim1", "kernel_dim2", "kernel_dim3") if key in config]:
@@ -274,6 +259,12 @@ def _upgrade_special_keys(kind: str, config: Config) -> None:
         config.setdefault("reset_after", False)
     if kind == "BatchNormalization" and isinstance(config.get("axis"), list) and len(config["axis"]) == 1:
         config["axis"] = config["axis"][0]
+    known = {*inspect.signature(cls.__init__).parameters, *_OF_ALL_LAYERS}  # type: ignore[misc]
+    return {
+        key: _upgrade_value(keras, key, value)
+        for key, value in config.items()
+        if key in known or (value and key not in _OBSOLETE and (key, value) != ("groups", 1))
+    }
 
 
 def _upgrade_value(keras: Any, key: str, value: Any) -> Any:

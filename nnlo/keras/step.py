@@ -254,9 +254,9 @@ def _count_terms(losses: Any, outputs: Any, labels: Any, weights: Any) -> float 
 
 
 def _flatten(value: Any) -> list[Tensor]:
-    if value is None or isinstance(value, Tensor):
-        return [] if value is None else [value]
-    return list(import_keras().tree.flatten(value))
+    if value is None:
+        return []
+    return [value] if isinstance(value, Tensor) else list(import_keras().tree.flatten(value))
 
 
 def _unwrap(tensors: list[Tensor]) -> Any:
