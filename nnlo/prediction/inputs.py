@@ -67,12 +67,6 @@ def split_into_chunks(lengths: Sequence[int], batch: int, ranks: int) -> Iterato
 class FileInputs:
     """The features in an HDF5 file, which stays open from the first `read` until `close`.
 
-    Args:
-        file: Its path.
-        spec: Where the features are in it.
-        samples_last: Whether the samples lie along the last axis.
-        read_threads: As for `H5Data`.
-
     Attributes:
         members: The names of the arrays, if the features are the members of a group.
         names: The names of their columns and dimensions.
@@ -195,7 +189,6 @@ class DatasetInputs:
     Samples that can only be iterated over count as a single row, so that they are never divided among ranks.
 
     Args:
-        source: The user's data.
         keys: The names of the features, and of labels that the data may have.
         batch: The number of samples in a batch of a stream.
 

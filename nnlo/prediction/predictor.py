@@ -80,9 +80,7 @@ class Predictor:
 
     Args:
         model: Has the same weights on all ranks. Afterwards it has the device and the modes that it had.
-        sources: The inputs.
         batch: The rows that the model gets at once.
-        devices: What to compute on.
         verbose: Whether rank 0 shows progress.
         step: Returns the outputs for the model and a batch; None to call the model with the inputs of the batch.
         micro_batch: Batches that the data make themselves are cut to so many samples; None to leave them.
@@ -507,9 +505,7 @@ def seed_rank(transport: Transport) -> RngState:
 async def command_noise(transport: Transport, seed: int | None) -> AsyncIterator[None]:
     """The context in which a rank runs the model for --predict; all ranks enter it, after the model is built.
 
-    Args:
-        transport: The ranks.
-        seed: The --seed that the user has given. It replaces any seed that the model file or a checkpoint has set.
+    The user's `seed` replaces any seed that the model file or a checkpoint has set.
     """
     if seed is not None:
         RngState.seed(derive_seed(seed, SeedPurpose.RANK), later_devices=True)

@@ -109,8 +109,6 @@ class ValidationAssistant:
 
     Args:
         transport: The group of rank 0 and the workers.
-        job: The job.
-        context: This rank's model and data.
     """
 
     def __init__(self, transport: Transport, job: JobPlan, context: RankContext) -> None:
@@ -158,7 +156,10 @@ class ValidationAssistant:
         self._requests.post_recv()
         weights = None
         if not request.count:
-            weights = await self._receive_weights()
+            self._weights.post_recv()
+            await transport.wait([self._weights])
+            self._weights.recv_header()
+            weights = Arena(self._layout, 0, self._weights.incoming)
         self._scorer.cancelled = False
         samples = round(max(1, request.count) * self._batch_samples)
         task = transport.offload(partial(self._scorer.answer, request, weights), "validation", samples)
@@ -166,16 +167,8 @@ class ValidationAssistant:
             await transport.wait([task, self._requests, *sources])
         self._scorer.cancelled = True
         await transport.wait([task])
-        self._send(request, task.result())
-
-    async def _receive_weights(self) -> Arena:
-        self._weights.post_recv()
-        await self._transport.wait([self._weights])
-        self._weights.recv_header()
-        return Arena(self._layout, 0, self._weights.incoming)
-
-    def _send(self, request: Header, answer: bytes) -> None:
-        """Send an answer; rank 0 has received the one before, or it would not have asked again."""
+        answer = task.result()
+        # Rank 0 has received the last answer, or it would not have asked again, so its memory can be reused.
         if self._outgoing is None:
             self._outgoing = self._transport.alloc(request.samples)
         header = Header(Kind.BLOB, version=request.version, nbytes=HEADER_BYTES + len(answer), first=request.first)

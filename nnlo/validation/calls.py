@@ -113,9 +113,7 @@ def require_same_data(comm: Any, data: Any, call: str, reads_datasets: bool = Tr
     """Compare the data that the ranks have passed to the function `call`. Every rank must call this.
 
     Args:
-        comm: The ranks of the call.
         data: This rank's data. Nothing is compared if a rank has None, as it may where only rank 0 has a model.
-        call: The name of the function, for the message.
         reads_datasets: False if the call compares the samples of a map-style dataset by itself.
 
     Raises:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -59,29 +59,25 @@ def open_channels(
     return [BlobChannel(transport, peer, timeout, tags.EVALUATION) for peer in helpers]
 
 
+@dataclass(eq=False)
 class ValidationLead:
-    """Rank 0's end.
-
-    Args:
-        channels: A channel to each helper.
-        validator: Has the model and the data.
-        model: Has the weights of that model.
-        batches: The number of validation batches; 0 for a stream.
+    """Rank 0's end, with a channel to each helper.
 
     Attributes:
+        batches: The number of validation batches; 0 for a stream.
         ranks: On how many ranks the last pass ran.
         reason: Why it did not run on more.
         has_given_up: Whether an obstacle has turned up, which would waste the helpers' work in each validation.
     """
 
-    def __init__(
-        self, channels: Sequence[BlobChannel], validator: Validator, model: ValidationModel, batches: int
-    ) -> None:
-        self._channels = list(channels)
-        self._validator = validator
-        self._model = model
+    channels: list[BlobChannel]
+    validator: Validator
+    model: ValidationModel
+    batches: int
+
+    def __post_init__(self) -> None:
         self.ranks = 1
-        self.reason = describe_few_batches(batches)
+        self.reason = describe_few_batches(self.batches)
         self.has_given_up = False
 
     async def validate(self, attributes: Mapping[str, str]) -> dict[str, float]:
@@ -89,13 +85,13 @@ class ValidationLead:
 
         `attributes` are the changes of callbacks that the helpers may lack.
         """
-        data = self._validator.val_data
+        data = self.validator.val_data
         assert data is not None
-        invited = self._channels[: data.plan.batches - 1] if data.plan.batches else list(self._channels)
+        invited = self.channels[: data.plan.batches - 1] if data.plan.batches else list(self.channels)
         await self._invite(invited, attributes)
         helpers = invited
         while True:
-            with self._validator.open_pass() as (scorer, epoch):
+            with self.validator.open_pass() as (scorer, epoch):
                 shared = SharedEvaluation(scorer, data, helpers, epoch)
                 try:
                     means = await shared.run()
@@ -106,7 +102,7 @@ class ValidationLead:
         await dismiss_helpers(shared.helpers)
         for channel in invited:
             if channel not in shared.helpers:
-                self._channels.remove(channel)
+                self.channels.remove(channel)
                 self.reason = LOST_WORKER
         self.ranks = shared.ranks
         if shared.obstacle:
@@ -115,12 +111,12 @@ class ValidationLead:
         return means
 
     async def _invite(self, channels: Sequence[BlobChannel], attributes: Mapping[str, str]) -> None:
-        average = self._model.average
-        place = list(self._validator.locate())
+        average = self.model.average
+        place = list(self.validator.locate())
         invitation: dict[str, Any] = {"place": place, "attributes": attributes, "has_average": average is not None}
-        if extra := read_extra(self._model.module):
+        if extra := read_extra(self.model.module):
             invitation["extra"] = encode_extra(extra)
-        messages: list[dict[str, Any]] = [invitation | self._model.read_buffers()]
+        messages: list[dict[str, Any]] = [invitation | self.model.read_buffers()]
         if average is not None:
             messages += [{"part": part} for part in torch.split(average, _PART_ELEMENTS)]
         for message in messages:
@@ -134,9 +130,6 @@ class ValidationHelper:
 
     Args:
         transport: The group of rank 0 and the workers.
-        job: The job.
-        context: This rank's model and data.
-        flat: The worker's weights and buffers.
         spare: Memory of the weights' size that holds nothing between two rounds; None if there is none.
         attributes: Repeats what callbacks have set.
     """

@@ -57,11 +57,9 @@ async def plan_validation_data(
     train_sample: ProbeBatch | None = None,
     epoch_samples: int = 0,
 ) -> ValidationDataPlan | None:
-    """The validation data; None if there are none. Raises the same DataError on every rank.
+    """The validation data; None if there are none. Every rank must call this, and raises the same DataError.
 
     Args:
-        transport: All ranks of the job.
-        job: The job, with its files.
         held_out: The samples that a split has left for validation.
         train_sample: A few training samples; validation files must match their schema if one class reads both.
         epoch_samples: The samples in an epoch of the training, if there is one.

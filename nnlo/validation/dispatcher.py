@@ -70,8 +70,6 @@ class PieceDispatcher:
     Args:
         transport: The group of rank 0 and the workers.
         workers: The workers that may be asked. They wait for `dismiss` at the end.
-        batches: The number of validation batches.
-        layout: The model's layout.
 
     Attributes:
         assisting: The workers that have sent scores for the last validation.
@@ -143,16 +141,13 @@ class PieceDispatcher:
             if link and link.is_asked:
                 continue
             if link is None or link.version != shared.version:
-                if self._is_worth_inviting(shared):
+                sending_seconds = (shared.invited + 1) * self._weights_bytes / _BYTES_PER_SECOND
+                if shared.invited < shared.batches_left and shared.seconds_left > _MIN_SECONDS + 2 * sending_seconds:
                     self._invite(link or self._open(peer, shared), shared)
             elif left := shared.batches_left:
                 fitting = len(link.channel.incoming) // (2 * shared.score_bytes)
                 count = max(1, min(fitting, left // (2 * (shared.invited + 1))))
                 self._request(link, shared.assign(count), count)
-
-    def _is_worth_inviting(self, shared: SharedPass) -> bool:
-        sending_seconds = (shared.invited + 1) * self._weights_bytes / _BYTES_PER_SECOND
-        return shared.invited < shared.batches_left and shared.seconds_left > _MIN_SECONDS + 2 * sending_seconds
 
     def _open(self, peer: int, shared: SharedPass) -> _Link:
         channel = self._transport.channel(peer, tags.VALIDATION, max(_ANSWER_BYTES, 4 * shared.score_bytes))
@@ -200,6 +195,7 @@ class PieceDispatcher:
             LOG.info("%s", self.fault)
 
 
+@dataclass(eq=False)
 class SharedPass:
     """One pass over the validation data, in which workers may compute some of the batches.
 
@@ -208,27 +204,23 @@ class SharedPass:
     The pass computes each batch whose score is missing when it comes to it. So it never waits for a worker, and errors
     in the data or the model are raised here. The threads need no lock: at worst, a batch is computed twice.
 
-    Args:
-        version: Counts the passes of the run, from 1.
-        model: The model.
-        batches: The number of batches.
-        clock: The transport's clock.
-
     Attributes:
+        version: Counts the passes of the run, from 1.
         invited: The number of workers that have been sent the weights.
         scores: What workers have computed, by the number of the batch.
         digest: The digest of `CHECK_BATCH`; None before it is computed, and if this pass cannot be shared.
         score_bytes: About the size of a score in a message.
     """
 
-    def __init__(self, version: int, model: ValidationModel, batches: int, clock: Callable[[], float]) -> None:
-        self.version = version
-        self.model = model
+    version: int
+    model: ValidationModel
+    batches: int
+    clock: Callable[[], float]
+
+    def __post_init__(self) -> None:
         self.invited = 0
-        self._batches = batches
-        self._clock = clock
         self._position = 0
-        self._first_assigned = batches
+        self._first_assigned = self.batches
         self._seconds_per_batch = 0.0
         self.scores: dict[int, BatchScore] = {}
         self.digest: str | None = None
@@ -250,29 +242,25 @@ class SharedPass:
         return self._first_assigned
 
     def run(
-        self,
-        loader: BatchLoader,
-        loss: Loss,
-        metrics: Sequence[Metric],
-        is_cancelled: Callable[[], bool],
+        self, loader: BatchLoader, loss: Loss, metrics: Sequence[Metric], is_cancelled: Callable[[], bool]
     ) -> Generator[int, None, dict[str, float]]:
         """Evaluate the model. Yields the samples computed here for each batch, and returns the means."""
         module = self.model.module
         evaluation = Evaluation(loss, metrics)
         began = 0.0
         with eval_mode(module):
-            for number in range(self._batches):
+            for number in range(self.batches):
                 if is_cancelled():
                     break
                 self._position = number
                 if number <= CHECK_BATCH:  # the first batch also reads files and fills caches
-                    began = self._clock()
+                    began = self.clock()
                 else:
-                    self._seconds_per_batch = (self._clock() - began) / (number - CHECK_BATCH)
+                    self._seconds_per_batch = (self.clock() - began) / (number - CHECK_BATCH)
                 samples = 0
                 with torch.no_grad(), watched(VALIDATION):
                     if (score := self.scores.pop(number, None)) is None:
-                        batch = next(loader.iter_batches(0, number, self._batches))
+                        batch = next(loader.iter_batches(0, number, self.batches))
                         samples = batch.samples
                         state = describe_state(module) if number == CHECK_BATCH else None
                         score = evaluation.score(module, batch.x, batch.y, samples)
@@ -287,5 +275,5 @@ class SharedPass:
         with suppress(TypeError, RuntimeError):  # outputs that cannot be sent or compared
             output_bytes = sum(array.nbytes for array in list_arrays(pack_plain_score(score, metrics)))
             self.score_bytes = output_bytes + _SCORE_BYTES + _NUMBER_BYTES * len(score.result.numbers)
-            if output_bytes * self._batches <= _MAX_KEPT_BYTES:
+            if output_bytes * self.batches <= _MAX_KEPT_BYTES:
                 self.digest = compute_digest(score)

@@ -75,12 +75,9 @@ _ClassTables = list[list[float]]
 
 @dataclass(eq=False)
 class Evaluator:
-    """One rank's evaluation of a job's validation data. Every rank of `transport` creates one, and calls `run`.
+    """One rank's evaluation of a job's validation data. Every rank of the job creates one, and calls `run`.
 
     Args:
-        world: The world in which the ranks run.
-        transport: All ranks of the job.
-        job: The job, with its files.
         given: The model; None to have the job's builder build it. If only rank 0 has one, it evaluates alone: another
             rank could not rebuild what callbacks have set in it.
         exports: The files to export the model to, by format.
@@ -115,19 +112,15 @@ class Evaluator:
         await self._choose_ranks()
         with CachedFiles(self.job) as cache, ExitStack() as loan:
             self.job = await cache.copy_files(transport)
-            module = await self._place_model(loan)
+            assignment = await take_devices(
+                self.world, transport, self.job.config.devices, self._ranks, keeps_trained=True
+            )
+            device = assignment.devices[transport.rank]
+            if self._computes:
+                loan.enter_context(redirect_default_device(device))
+            module = await self._take_model(loan)
+            await run_on_all(transport, partial(self._borrow, module, torch.device(device), loan))
             return await self._score(module, class_weights, loan)
-
-    async def _place_model(self, loan: ExitStack) -> nn.Module:
-        """This rank's model, which is on its device until `loan` is closed."""
-        transport = self.transport
-        assignment = await take_devices(self.world, transport, self.job.config.devices, self._ranks, keeps_trained=True)
-        device = assignment.devices[transport.rank]
-        if self._computes:
-            loan.enter_context(redirect_default_device(device))
-        module = await self._take_model(loan)
-        await run_on_all(transport, partial(self._borrow, module, torch.device(device), loan))
-        return module
 
     async def _score(
         self, module: nn.Module, class_weights: _ClassTables | None, loan: ExitStack
@@ -165,8 +158,7 @@ class Evaluator:
         """Whether --batch all has cut the data into several batches, although the loss may not be a mean."""
         if not self.job.val_data.is_full_batch or self.job.config.data.val_batch or data.batches < 2:
             return False
-        can_join = facts.has_sample_rows
-        return can_join and needs_whole_batch(self.job, [facts], facts.calls_gather)
+        return facts.has_sample_rows and needs_whole_batch(self.job, [facts], facts.calls_gather)
 
     @property
     def _computes(self) -> bool:

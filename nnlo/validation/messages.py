@@ -42,10 +42,7 @@ def copy_tensors(value: Any) -> Any:
 def trim_score(score: BatchScore, metrics: Sequence[Metric], copy: Callable[[Any], Any] = copy_tensors) -> BatchScore:
     """The score with only what `Evaluation.add` reads. This does not wait for a device."""
     result = score.result
-    output = None
-    labels = None
-    if needs_outputs(metrics):
-        output, labels = copy([result.output, result.labels])
+    output, labels = copy([result.output, result.labels]) if needs_outputs(metrics) else (None, None)
     return score._replace(result=StepResult(output, labels, None, result.weight, copy_tensors(dict(result.numbers))))
 
 

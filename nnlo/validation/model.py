@@ -21,8 +21,6 @@ class ValidationModel:
     """The model that is validated. Its weights and buffers lie in memory that no transport touches meanwhile.
 
     Args:
-        module: The model.
-        layout: Its layout.
         vector: The memory for the weights, shape (n,); None for memory of its own.
         adopts: Whether the model takes over the values in `vector`, which otherwise gets the model's.
 

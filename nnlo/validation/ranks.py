@@ -21,16 +21,13 @@ class ValidationRanks:
 
     Args:
         transport: The group of rank 0 and the workers.
-        job: The job.
-        context: Rank 0's model and data.
-        validator: Validates on rank 0.
-        model: Has the weights of its model.
         attributes: Knows what callbacks have changed.
         worker_state: Knows what training has changed in the first worker's model alone.
         detector: Gives up a worker that is silent for too long.
 
     Attributes:
         dispatcher: Hands out pieces to the assistants, if there are any.
+        obstacle: Why rank 0 makes the present validation alone; empty if nothing says so.
     """
 
     def __init__(
@@ -58,7 +55,7 @@ class ValidationRanks:
         channels = open_channels(transport, sharing.list_helpers(transport, job, context), batches, detector)
         self._lead = ValidationLead(channels, validator, model, batches) if channels else None
         self._fixed_obstacle = sharing.find_fixed_obstacle(transport, job, context)
-        self._obstacle = self._find_obstacle()
+        self.obstacle = self._find_obstacle()
         self._warns = bool(job.config.ranks.share_validation) and self._size > 1
         self.warn_of_obstacle()
 
@@ -70,11 +67,11 @@ class ValidationRanks:
 
     def choose_lead(self, absence: str) -> ValidationLead | None:
         """Begin a validation; returns its lead if helpers take part. `absence` says why they are not waiting for it."""
-        self._obstacle = self._find_obstacle()
+        self.obstacle = self._find_obstacle()
         if self._lead is None:
             return None
-        self._obstacle = self._obstacle or absence
-        return None if self._obstacle else self._lead
+        self.obstacle = self.obstacle or absence
+        return None if self.obstacle else self._lead
 
     def note_delivery(self) -> None:
         """Note that the workers are about to get all that callbacks have set so far."""
@@ -83,10 +80,6 @@ class ValidationRanks:
     def list_new_attributes(self) -> dict[str, str]:
         """What callbacks have set since then, as in `on_test_begin`."""
         return {path: text for path, text in self._attributes.changes.items() if self._delivered.get(path) != text}
-
-    def call_assistants(self) -> bool:
-        """Return whether the validation that has begun is to take its passes from `dispatcher`."""
-        return self.dispatcher.begin(not self._obstacle)
 
     def _find_obstacle(self) -> str:
         if self._fixed_obstacle:
@@ -119,9 +112,9 @@ class ValidationRanks:
         """
         if self._size == 1:
             return ""
-        if self._obstacle:
+        if self.obstacle:
             ranks = 1
-            reason = self._obstacle
+            reason = self.obstacle
         elif self._lead:
             ranks = self._lead.ranks
             reason = self._lead.reason

@@ -69,7 +69,6 @@ class SharedEvaluation:
 
     Args:
         scorer: Scores rank 0's batches, and adds up all scores.
-        data: Reads the batches.
         helpers: A channel to each other rank that computes.
         epoch: The loader's epoch. A generator starts over only for a new one.
 
@@ -130,8 +129,12 @@ class SharedEvaluation:
                 await channel.send(request)
         try:
             self._add_own(own)
-            for channel in asked:
-                await self._check_answer(channel, asked)
+            for channel in asked:  # no scores are added unless all answers begin with scores
+                with suppress(PeerLost):
+                    if await channel.peek_kind() is Kind.STOPPED:
+                        reason = await channel.receive_all()
+                        del asked[channel]
+                        raise CannotShare(reason.decode())
             for channel in list(asked):
                 await self._add_answer(channel, asked.pop(channel))
         except Exception:
@@ -150,14 +153,6 @@ class SharedEvaluation:
         batches = self._make_request(run).batches or self._loader.iter_batches(self._epoch, run.start, run.stop)
         self._advance(run)
         _score_run(self._scorer, run, batches, self._scorer.evaluation.add)
-
-    async def _check_answer(self, channel: BlobChannel, asked: dict[BlobChannel, range]) -> None:
-        """Wait until a helper's answer begins. If it has no scores, strike it from `asked`, and raise CannotShare."""
-        with suppress(PeerLost):
-            if await channel.peek_kind() is Kind.STOPPED:
-                reason = await channel.receive_all()
-                del asked[channel]
-                raise CannotShare(reason.decode())
 
     async def _add_answer(self, channel: BlobChannel, run: range) -> None:
         """Add a helper's scores for the next run."""

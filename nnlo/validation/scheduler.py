@@ -90,10 +90,7 @@ class ValidationScheduler:
     batches, it waits for a stopping rule too, and a stop takes effect at the validation that has caused it.
 
     Attributes:
-        sync_points: When sync points are due.
-        model: The model that is validated.
         validates_centre: Whether the model's weights are the centre weights themselves, and no copy.
-        ranks: Chooses the ranks of each validation.
         dispatcher: Shares a validation with the workers while training waits for it.
         worker_state: Gives the model what the first worker has changed in its own, but no update carries.
         announced_epoch: The last epoch, from 0, for which `on_epoch_begin` was called.
@@ -160,9 +157,7 @@ class ValidationScheduler:
         self._validates_within_epochs = self._has_val_data and job.validate_every is not None
         self._validation_freq = (job.config.training.validation_freq or 1) if self._has_val_data else 1
         self._signals = context.signals
-        self._val_samples = 0
-        if context.val_data:
-            self._val_samples = context.val_data.samples or 0
+        self._val_samples = (context.val_data.samples or 0) if context.val_data else 0
         self._pending: PendingValidation | None = None
         self._latest = _latest_validation(context.restored.history["validations"] if context.restored else [])
         self._warned = False
@@ -180,13 +175,8 @@ class ValidationScheduler:
     async def run_sync_point(self, progress: TrainingProgress, is_preempted: Callable[[], bool] | None = None) -> bool:
         """Pass a sync point that is due, and close the epochs that end there.
 
-        Args:
-            progress: The run.
-            is_preempted: If this turns true while the previous validation is running, the sync point stays due, unless
-                it is the final one.
-
-        Returns:
-            Whether training is to stop here.
+        Returns whether training is to stop here. If `is_preempted` turns true while the previous validation is running,
+        the sync point stays due, unless it is the final one.
         """
         finished = progress.finished
         if not finished and self._pending:
@@ -220,11 +210,7 @@ class ValidationScheduler:
         position = (progress.samples_done, progress.batches_done, progress.finished)
         validates = schedule.is_validation_due(*position)
         is_last = progress.finished or (validates and self._stop_request.stop_training)
-        epoch: float | None
-        if is_last:
-            epoch = progress.samples_done / self.epoch_samples
-        else:
-            epoch = schedule.due_snapshot(progress.samples_done)
+        epoch = progress.samples_done / self.epoch_samples if is_last else schedule.due_snapshot(progress.samples_done)
         if epoch is not None:
             await self._write_snapshot(epoch, progress)
         if not validates:
@@ -271,22 +257,18 @@ class ValidationScheduler:
         absence = LOST_WORKER if has_lost else ""
         if entry is None or entry["epoch"] % self._validation_freq == 0 or finished or self._is_stopping:
             await self._start(entry, progress.samples_done, absence)
-        else:
-            await self._skip_validation(entry, progress.samples_done, absence)
+            return
+        self._publish(entry)
+        if self._is_stopping:  # a callback has made it the last epoch, which is validated after all
+            await self._start(None, progress.samples_done, absence)
+            await self.wait()
+            _, results = self._latest
+            entry.update(results)
 
     @property
     def _is_stopping(self) -> bool:
         """Whether a callback ends the training. A run that a signal interrupts goes on later."""
         return self._stop_request.stop_training and self._signals.caught is None
-
-    async def _skip_validation(self, entry: Entry, samples: int, absence: str) -> None:
-        """Publish an epoch without a validation. If a callback then makes it the last epoch, validate it after all."""
-        self._publish(entry)
-        if self._is_stopping:
-            await self._start(None, samples, absence)
-            await self.wait()
-            _, results = self._latest
-            entry.update(results)
 
     def _close_epoch(self, epoch: int, progress: TrainingProgress) -> Entry:
         entry = self._recorder.close_epoch(epoch, progress.samples_done, progress.learning_rate)
@@ -321,12 +303,9 @@ class ValidationScheduler:
         self._publish(entry)
 
     async def _start(self, entry: Entry | None, samples: int, absence: str) -> None:
-        """Start to validate `model`.
+        """Start to validate `model` after so many `samples`. `entry` is that of the epoch that ends here, if one does.
 
-        Args:
-            entry: That of the epoch that ends here, if one does.
-            samples: The samples that have been trained on.
-            absence: Why the workers of a collective are not waiting with the same weights; empty if they are.
+        `absence` says why the workers of a collective are not waiting with the same weights; it is empty if they are.
         """
         with_training_set = entry is not None or self._validates_within_epochs
         validated_at, results = self._latest
@@ -361,7 +340,7 @@ class ValidationScheduler:
             task = run_now(partial(validator.complete, means, with_training_set))
             self._transport.trace.add("validation", began, cost)
             return task
-        if self.ranks.call_assistants():
+        if self.dispatcher.begin(can_share=not self.ranks.obstacle):
             sharing = Sharing(self.dispatcher.begin_pass, self.model, self.epoch_samples)
             return self._transport.offload_steps(
                 validator.evaluate_in_steps(with_training_set, sharing), "validation", cost
@@ -376,12 +355,7 @@ class ValidationScheduler:
         return self._transport.offload(work, "validation", cost)
 
     def score_weights(self, load: Callable[[nn.Module], None], epoch: float) -> dict[str, float]:
-        """Validate stored weights before the training goes on; the model keeps its own.
-
-        Args:
-            load: Gives the module those weights.
-            epoch: When the weights were first validated.
-        """
+        """Validate the stored weights of `epoch`, which `load` gives the module; the model then has its own again."""
         samples = round(epoch * self.epoch_samples)
         self.validator.locate = partial(self._locator.at, self._job.schedule_epoch(samples, self.epoch_samples))
         with self.model.keep_weights():
@@ -434,7 +408,9 @@ class ValidationScheduler:
             self._history[_KEPT_BATCH] = self.validator.val_data.size
         if ended.entry is not None:
             ended.entry.update(results)
-        is_extra = self._is_extra(ended.entry)
+        # An extra validation is one that `validation_freq` would have skipped, if the training had not ended there.
+        freq = self._validation_freq
+        is_extra = freq > 1 if ended.entry is None else bool(ended.entry["epoch"] % freq)
         with self._controller.follow_callbacks(), mark_extra_validation(self._callbacks.callbacks, is_extra):
             if self._has_val_data:
                 self._publish_validation(results, ended)
@@ -442,12 +418,6 @@ class ValidationScheduler:
         if on_finished := self.on_finished:
             self.on_finished = None
             on_finished()
-
-    def _is_extra(self, entry: Entry | None) -> bool:
-        """Whether `validation_freq` would have skipped this validation, if the training had not ended there."""
-        if entry is None:
-            return self._validation_freq > 1
-        return bool(entry["epoch"] % self._validation_freq)
 
     def _publish_validation(self, results: Entry, ended: PendingValidation) -> None:
         position = {"samples": ended.samples, "epoch": ended.samples / self.epoch_samples, "seconds": ended.seconds}

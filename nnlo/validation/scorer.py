@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
 from itertools import count
 from typing import Any, TypeVar
 
@@ -39,15 +40,21 @@ class Scorer:
     Args:
         module: The model, on its device.
         loss: The loss with its step, on the same device.
-        metrics: The metrics.
         seed: Gives each batch its random numbers, which are then the same on whichever rank. None seeds nothing.
+        check: Is called before each batch, and may end the pass by an exception.
 
     Attributes:
-        evaluation: Adds up the scores.
         watch_next: A context for the next batch alone.
     """
 
-    def __init__(self, module: nn.Module, loss: Loss, metrics: Sequence[Metric], seed: int | None) -> None:
+    def __init__(
+        self,
+        module: nn.Module,
+        loss: Loss,
+        metrics: Sequence[Metric],
+        seed: int | None,
+        check: Callable[[], None] | None = None,
+    ) -> None:
         self.module = module
         self.metrics = metrics
         self.loss = loss
@@ -56,11 +63,14 @@ class Scorer:
         self.evaluation = Evaluation(loss, metrics)
         self.watch_next: Callable[[], AbstractContextManager[object]] = nullcontext
         self._seed = seed
+        self._check = check
         use_device(self.device)  # a validation may have a thread of its own
         self._staging = Staging(self.device)
 
     def begin_batch(self, number: int, batch: Batch) -> tuple[Any, Any]:
         """Seed the generators for the batch with this number in the pass; returns its `x` and `y` on the device."""
+        if self._check:
+            self._check()
         if self._seed is not None:
             RngState.seed(self._seed + number)
         return move_batch(self._staging, (batch.x, batch.y))
@@ -82,43 +92,34 @@ class Scorer:
         return self.evaluation.compute()
 
 
+@dataclass(eq=False)
 class BatchFallback:
     """One rank's validation or test batches, which become smaller if the device runs out of memory.
 
-    Args:
-        plan: The data in their first batches.
-        dtype: The model's type.
+    Attributes:
+        plan: The data in the batches that are in use.
         rank_batch: The size to fall back on; None if the batches must stay as they are.
         is_shared: Whether this rank reads only some of the batches.
         subject: What the messages call a pass.
-
-    Attributes:
         size: The size of the smaller batches; None while the first batches are in use.
-        plan: The data in the batches that are in use.
     """
 
-    def __init__(
-        self,
-        plan: ValidationDataPlan,
-        dtype: torch.dtype,
-        rank_batch: int | None = None,
-        is_shared: bool = False,
-        subject: str = "the validation",
-    ) -> None:
-        self.plan = plan
+    plan: ValidationDataPlan
+    dtype: torch.dtype
+    rank_batch: int | None = None
+    is_shared: bool = False
+    subject: str = "the validation"
+
+    def __post_init__(self) -> None:
         self.size: int | None = None
-        self._first_plan = plan
-        self._dtype = dtype
-        self._rank_batch = rank_batch
-        self._is_shared = is_shared
-        self._subject = subject
+        self._first_plan = self.plan
         self._loader: BatchLoader | None = None
 
     def open_loader(self, size: int | None = None) -> BatchLoader:
         """The loader of the batches that are in use, after `use_size(size)`."""
         self.use_size(size)
         if self._loader is None:
-            self._loader = self.plan.open_loader(self._dtype, self._is_shared)
+            self._loader = self.plan.open_loader(self.dtype, self.is_shared)
         return self._loader
 
     def use_size(self, size: int | None) -> None:
@@ -132,7 +133,7 @@ class BatchFallback:
     @property
     def can_shrink(self) -> bool:
         """Whether a pass that runs out of memory will be repeated."""
-        return self._rank_batch is not None and self._can_cut_to(self._rank_batch)
+        return self.rank_batch is not None and self._can_cut_to(self.rank_batch)
 
     def _can_cut_to(self, size: int) -> bool:
         source = self.plan.source
@@ -156,14 +157,14 @@ class BatchFallback:
         cause = find_out_of_memory(error)
         if cause is None:
             raise error
-        problem = f"{self._subject} has run out of device memory"
+        problem = f"{self.subject} has run out of device memory"
         if not self.can_shrink:
             fix = "give a smaller --val-batch (val_batch)"
             if self._first_plan.in_batches_of is None:
                 fix += ", or smaller batches if your data make their own"
             fix += "; --micro-batch (micro_batch) makes the passes of the training smaller too"
             raise OutOfDeviceMemory(f"{problem}: {fix} ({describe_error(cause)})") from error
-        self.use_size(self._rank_batch)
+        self.use_size(self.rank_batch)
         LOG.warning(
             "%s, so it is repeated in batches of %d, a rank's part of a training batch, and the run keeps that size. "
             "This can change a loss that is no mean over samples: to choose the size, give --val-batch (val_batch)",

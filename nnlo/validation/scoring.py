@@ -54,22 +54,11 @@ from nnlo.validation.sums import SumRecorder, find_summed_scores
 _SIGNALLED = "a signal to another rank"
 
 
-class _StoppableScorer(Scorer):
-    """Calls `check_signals` before each batch."""
-
-    check_signals: Callable[[], None]
-
-    def begin_batch(self, number: int, batch: Batch) -> tuple[Any, Any]:
-        self.check_signals()
-        return super().begin_batch(number, batch)
-
-
 @dataclass(eq=False)
 class RankScoring:
-    """One rank's part in scoring. Every rank of `transport` calls `adapt`, and then `run`.
+    """One rank's part in scoring. Every rank of the job calls `adapt`, and then `run`.
 
     Args:
-        transport: All ranks of the job.
         ranks: The ranks that compute, beginning with 0.
         job: The job, with its weighted loss.
         state: This rank's model, on its device.
@@ -170,9 +159,7 @@ class RankScoring:
 
     def _make_scorer(self) -> Scorer:
         seed = derive_seed(self.job.seed, SeedPurpose.VALIDATION)
-        scorer = _StoppableScorer(self._module, self.job.loss, self.job.metrics, seed)
-        scorer.check_signals = self._check_signals
-        return scorer
+        return Scorer(self._module, self.job.loss, self.job.metrics, seed, self._check_signals)
 
     def _check_signals(self) -> None:
         cause = self.signals.caught

@@ -67,13 +67,7 @@ def find_summed_scores(
     """Return the names of the scores that are sums, if that matters for the batches of `plan`.
 
     The model, the random generators and the variables that a step reads stay as they are.
-
-    Args:
-        job: The job, whose loss is on the model's device.
-        module: The model.
-        facts: What the validation step has shown.
-        plan: The validation data.
-        sample: A few samples of these data.
+    The job's loss has to be on the model's device, and `facts` are those of the validation step.
     """
     if job.earlier.averages_sums or job.request.search_averages_sums:
         return []

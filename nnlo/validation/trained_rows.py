@@ -78,11 +78,7 @@ def refuse_trained_rows(
 ) -> None:
     """Raise OptionsError if a job holds out samples that its weights were trained on.
 
-    Args:
-        job: The job, with its `earlier_split`.
-        files: Its training files.
-        plan: Its training data, of which some are held out.
-        fingerprints: Of this job's data, in each form that the last training may have stored; read only if needed.
+    `fingerprints` are of this job's data, in each form that the last training may have stored; read only if needed.
     """
     earlier = job.earlier_split
     held_out = plan.held_out.samples if plan.held_out else 0
@@ -211,7 +207,9 @@ def describe_files(job: JobPlan, plan: TrainingDataPlan) -> list[FileEntry]:
     for number, entry in enumerate(entries):
         entry |= unlabelled
         entry["trained"] = _count_rows(trained, number)
-        entry["held_out"] = _digest_held_out(plan, number)
+        entry["held_out"] = None
+        if held_out is not None and _count_rows(held_out, number):
+            entry["held_out"] = digest([np.array(held_out.spans(number), np.int64).tobytes()])
         entry["share"] = share
         entry["stream"] = find_stream(held_out, number) if held_out and share else None
     return entries
@@ -348,12 +346,6 @@ def _count_first_rows(sample_bytes: int) -> int:
     return min(_MOST_ROWS, max(_LEAST_ROWS, _FIRST_BYTES // max(1, sample_bytes)))
 
 
-def _digest_held_out(plan: TrainingDataPlan, number: int) -> str | None:
-    if plan.held_out is None or not _count_rows(plan.held_out, number):
-        return None
-    return digest([np.array(plan.held_out.spans(number), np.int64).tobytes()])
-
-
 def _digest_arrays(data: DatasetData) -> str | None:
     if not data.indexes_arrays or data.takes_batches:
         return None
@@ -380,18 +372,14 @@ def digest_file(data: Data, file: str, samples: int) -> str | None:
             first_rows = _count_first_rows(ProbeBatch(*data.read_spans(file, [(0, 1)])).bytes_per_sample)
             features, _ = data.read_spans(file, [(0, first_rows)])
             return _digest_features(features)
-        return digest([samples, getattr(data, "features_name", None), *_read_places(file)])
+        size = os.path.getsize(file)
+        pieces = []
+        with open(file, "rb", buffering=0) as stream:
+            for place in range(_PLACES):
+                stream.seek(place * size // _PLACES)
+                pieces.append(stream.read(_PLACE_BYTES))
+        return digest([samples, getattr(data, "features_name", None), *pieces])
     return None
-
-
-def _read_places(file: str) -> list[bytes]:
-    size = os.path.getsize(file)
-    pieces = []
-    with open(file, "rb", buffering=0) as stream:
-        for place in range(_PLACES):
-            stream.seek(place * size // _PLACES)
-            pieces.append(stream.read(_PLACE_BYTES))
-    return pieces
 
 
 def _digest_features(features: Any) -> str | None:

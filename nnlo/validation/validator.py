@@ -61,17 +61,11 @@ class Validator:
     first batch shows that it draws random numbers, each pass gets the same ones, from a stream of its own.
 
     Args:
-        module: The module.
-        loss: Its loss.
-        metrics: Its metrics.
-        val_data: The validation data, if there are any.
         train_loader: The training data, if they are to be evaluated too.
         is_exclusive: Whether this process trains the same module.
-        seed: The job's seed.
         sample: A batch to probe with in place of the first validation batch, which would start a user's generator.
 
     Attributes:
-        extra_models: Further models to validate, if there are any.
         locate: Gives what `get_worker_info()` returns in the next validation.
         cancelled: Set to end an evaluation early whose result is no longer needed.
         is_exclusive: Whether the process must not train meanwhile, since they would share generators or objects.

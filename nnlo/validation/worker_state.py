@@ -27,7 +27,6 @@ from functools import cached_property
 import torch
 from torch import Tensor, nn
 
-from nnlo.checkpoint.restored import RestoredCheckpoint
 from nnlo.comm import tags
 from nnlo.comm.base import Channel, Condition, Listener, Transport
 from nnlo.comm.messages import Header, Kind
@@ -119,26 +118,21 @@ class StateReader:
     def read(self) -> Tree:
         """The state, in the form of `LocalState.state_dict`; empty if nothing has changed."""
         with get_loss_modules(self._module).turn.take():  # on the virtual clock, rank 0 calls this
-            return self._read()
-
-    def _read(self) -> Tree:
-        state = encode_tensors(self._find_changed_constants() | self.find_new_buffers())
-        extra = read_extra(self._module)
-        for name in extra.keys() - self._changed_extra:
-            if describe_entry(extra[name]) != self._first_extra.get(name):
-                self._changed_extra.add(name)
-        if changed := {name: value for name, value in extra.items() if name in self._changed_extra}:
-            state[EXTRA_KEY] = encode_extra(changed)
-        return state
+            state = encode_tensors(self._find_changed_constants() | self.find_new_buffers())
+            extra = read_extra(self._module)
+            for name in extra.keys() - self._changed_extra:
+                if describe_entry(extra[name]) != self._first_extra.get(name):
+                    self._changed_extra.add(name)
+            if changed := {name: value for name, value in extra.items() if name in self._changed_extra}:
+                state[EXTRA_KEY] = encode_extra(changed)
+            return state
 
 
 class StateGiver:
-    """The first worker's end, over MPI.
+    """The first worker's end, over MPI. `module` and `constants` are as for `StateReader`.
 
     Args:
         transport: The group of rank 0 and the workers.
-        module: The worker's model, before it trains.
-        constants: As for `StateReader`.
         follows_attributes: Whether to offer the state for plain attributes that have not changed yet.
     """
 
@@ -199,8 +193,6 @@ class StateReceiver:
 
     Args:
         transport: The group of rank 0 and the workers.
-        job: The job.
-        context: Rank 0's model.
         timeout: Gives up the worker if it is silent for too long.
 
     Attributes:
@@ -224,14 +216,9 @@ class StateReceiver:
         if not isinstance(transport, VirtualTransport):
             self._requests = transport.channel(self._giver, tags.STATE_REQUESTS, HEADER_BYTES)
             self._requests.post_recv()
-        if context.restored:
-            self._resume(context.restored, _list_constants(job, context))
-
-    def _resume(self, restored: RestoredCheckpoint, constants: Collection[str]) -> None:
-        """Load the worker's saved state, for a sync point that comes before its first update."""
-        if restored.has_local_state():
-            saved = restored.read_local_state()
-            names = {EXTRA_KEY, *list_persistent_buffers(self._module), *map(saved_name, constants)}
+        if context.restored and context.restored.has_local_state():  # for a sync point before the first update
+            saved = context.restored.read_local_state()
+            names = {EXTRA_KEY, *list_persistent_buffers(self._module), *map(saved_name, _list_constants(job, context))}
             self.load({name: value for name, value in saved.items() if name in names})
 
     async def fetch(self) -> None:
