@@ -224,9 +224,13 @@ class Data:
 
     def checked_batches(self) -> Iterator[tuple[Any, Any]]:
         """One epoch of `generate_data`, as `split_batch` gives it. Raises DataError for an invalid batch."""
-        batches = _generate_checked(self)
+
+        def generate() -> Iterator[tuple[Any, Any]]:
+            with report_io_error(name_generator(self)):
+                yield from check_batches(self, self.generate_data())
+
         has_load_data = type(self).load_data is not Data.load_data  # which any step of the generator may call
-        return _iterate_alone(batches) if has_load_data else batches
+        return _iterate_alone(generate()) if has_load_data else generate()
 
     def adopt_schema(self, schema: Schema | None) -> None:
         """Have the validation files, which this object reads, compared with the `schema` of the training files."""
@@ -270,18 +274,12 @@ class Data:
         x, y = _load_file_alone(self, file)
         return slice_rows(x, start, stop), slice_rows(y, start, stop)
 
-    def fill_rows(self, file: str, start: int, stop: int, x: Arrays, y: Arrays) -> None:
-        """Read samples [start, stop) of one file into `x` and `y`, which have `stop - start` rows."""
-        for arrays, target in zip(self.read_rows(file, start, stop), (x, y), strict=True):
-            copy_rows(file, arrays, target)
-
     def read_spans(self, file: str, spans: Sequence[Span]) -> tuple[Arrays, Arrays]:
         """The samples of several spans of one file, concatenated."""
         if self.whole_files:
             x, y = _load_file_alone(self, file)
-            return concatenate([slice_rows(x, *span) for span in spans]), concatenate(
-                [slice_rows(y, *span) for span in spans]
-            )
+            x, y = (concatenate([slice_rows(side, *span) for span in spans]) for side in (x, y))
+            return x, y
         pairs = [self.read_rows(file, *span) for span in spans]
         x = concatenate([features for features, _ in pairs])
         y = concatenate([labels for _, labels in pairs])
@@ -300,16 +298,12 @@ class Data:
         offset = 0
         for start, stop in spans:
             end = offset + stop - start
-            self.fill_rows(file, start, stop, slice_rows(x, offset, end), slice_rows(y, offset, end))
+            for arrays, target in zip(self.read_rows(file, start, stop), (x, y), strict=True):
+                copy_rows(file, arrays, slice_rows(target, offset, end))
             offset = end
 
     def close_files(self) -> None:
         """Close the files that this object and its copies keep open. This object opens them again when needed."""
-
-
-def _generate_checked(data: Data) -> Iterator[tuple[Any, Any]]:
-    with report_io_error(name_generator(data)):
-        yield from check_batches(data, data.generate_data())
 
 
 def name_generator(data: Data) -> str:
@@ -508,12 +502,11 @@ def copy_rows(name: str, arrays: Arrays, destination: Arrays) -> None:
 
 def describe_form(arrays: Sequence[Any]) -> str:
     """Dtype and shape of one sample, as text; every float type is "float", since it is cast to the model's."""
-    return ", ".join(_array_form(np.asarray(array)) for array in arrays)
-
-
-def _array_form(array: Array) -> str:
-    kind = "float" if array.dtype.kind == "f" else array.dtype.newbyteorder("=").name
-    return f"{kind} ({', '.join(map(str, array.shape[1:]))})"
+    forms = []
+    for array in map(np.asarray, arrays):
+        kind = "float" if array.dtype.kind == "f" else array.dtype.newbyteorder("=").name
+        forms.append(f"{kind} ({', '.join(map(str, array.shape[1:]))})")
+    return ", ".join(forms)
 
 
 def check_pair(source: str, batch: Any) -> tuple[Arrays, Arrays]:

@@ -11,7 +11,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 import numpy as np
 import torch
@@ -25,6 +25,7 @@ from nnlo.errors import DataError, FileSystemError
 from nnlo.io_errors import raise_if_io_error
 
 Tensors: TypeAlias = "Tensor | list[Tensor]"
+T = TypeVar("T")
 
 #: Windows that one loader keeps in memory for each stream that it reads, in addition to those that are read ahead.
 KEPT_WINDOWS = 2
@@ -85,9 +86,6 @@ class ShuffleBuffer:
     Only the reader writes into a window, and only before anyone has been given that window.
 
     Args:
-        data: Reads the files.
-        index: Locates the samples in the files.
-        order: Says which samples a window holds.
         dtype: The model's type. Floats are stored in it, or in float32 if it is narrower.
         rows_per_read: The most samples to ask of `data` at once, since reading may copy them.
 
@@ -109,7 +107,7 @@ class ShuffleBuffer:
         self._streams = 1
         self._capacity = KEPT_WINDOWS + data.preloading
         executor = ThreadPoolExecutor(1, "preloading") if data.preloading else None
-        self.submit = executor.submit if executor else _run_now
+        self.submit = executor.submit if executor else run_now
         self._expected: list[int] = []
         self._reordered = (identity_order(0), identity_order(0))  # the last order that was changed, and what it became
 
@@ -273,11 +271,11 @@ def _count_samples(spans: Sequence[Span]) -> int:
     return sum(stop - start for start, stop in spans)
 
 
-def _run_now(read: Callable[[], WindowMemory]) -> Future[WindowMemory]:
-    """Do `read` at once, on this thread, and return its result or exception as a completed future."""
-    future: Future[WindowMemory] = Future()
+def run_now(work: Callable[[], T]) -> Future[T]:
+    """Call `work` at once, on this thread, and return its result or exception as a completed future."""
+    future: Future[T] = Future()
     try:
-        future.set_result(read())
+        future.set_result(work())
     except Exception as error:
         future.set_exception(error)
     return future

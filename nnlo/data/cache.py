@@ -40,11 +40,9 @@ class CopyCommand:
     template: str
 
     def __post_init__(self) -> None:
-        problem = self._find_problem()
-        if problem:
-            raise OptionsError(
-                f"--copy-command {redact_message(self.template)!r} {problem}: write it as in 'cp {{}} {{}}'"
-            )
+        if problem := self._find_problem():
+            shown = redact_message(self.template)
+            raise OptionsError(f"--copy-command {shown!r} {problem}: write it as in 'cp {{}} {{}}'")
 
     def _find_problem(self) -> str:
         try:

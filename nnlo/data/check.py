@@ -22,11 +22,6 @@ SLICE_BYTES = 8 << 20
 ModelCheck = Callable[[Arrays, Arrays, int], str]
 
 
-def _accept_all(x: Arrays, y: Arrays, first_row: int) -> str:
-    """The check without a model: everything fits."""
-    return ""
-
-
 @dataclass
 class ArrayStats:
     """Statistics of one array over all batches.
@@ -35,9 +30,7 @@ class ArrayStats:
         name: The array and its form, such as "x float (8)".
         low: The lowest finite value; None for complex numbers.
         high: The highest, likewise.
-        nans: The number of NaNs.
-        infs: The number of infinite values.
-        first_bad: The first row with one of those.
+        first_bad: The first row with a NaN or an infinite value.
         too_large: The model's type, if a value is finite as stored and infinite in that type.
     """
 
@@ -58,8 +51,8 @@ class ArrayStats:
             finite = fits
         if not finite.all():
             nans = int(np.isnan(array).sum())
-            self.nans = self.nans + nans
-            self.infs = self.infs + int((~finite).sum()) - nans
+            self.nans += nans
+            self.infs += int((~finite).sum()) - nans
             if self.first_bad is None:
                 self.first_bad = first_row + int(np.nonzero(~finite)[0][0])
             array = array[finite]
@@ -82,12 +75,9 @@ class CheckReport:
     """The result of checking one file, or one epoch of a generator.
 
     Attributes:
-        name: The file or generator.
-        samples: The number of samples checked.
         form: The types and shapes of one sample.
         fault: Why the data cannot be used; empty if they can.
         misfit: What does not fit the model; empty if all does.
-        values: The statistics of each array.
     """
 
     name: str
@@ -143,21 +133,13 @@ def _array_names(x: Arrays, y: Arrays) -> list[str]:
 
 
 def check_file(
-    data: Data, file: str, name: str | None = None, trial: ModelCheck = _accept_all, dtype: torch.dtype = torch.float32
+    data: Data, file: str, name: str | None = None, trial: ModelCheck | None = None, dtype: torch.dtype = torch.float32
 ) -> CheckReport:
-    """Check one file, reading it in parts unless `data` can only load it whole.
-
-    Args:
-        data: Reads the file.
-        file: Its path.
-        name: Its name in the report, if that is not the path.
-        trial: Tries the samples on the model.
-        dtype: The model's type.
-    """
+    """Check one file, reading it in parts unless `data` can only load it whole. `name` is for the report."""
     return _check_batches(name or file, _read_slices(data, file), trial, dtype)
 
 
-def check_generator(data: Data, trial: ModelCheck = _accept_all, dtype: torch.dtype = torch.float32) -> CheckReport:
+def check_generator(data: Data, trial: ModelCheck | None = None, dtype: torch.dtype = torch.float32) -> CheckReport:
     """Check one epoch of `generate_data`."""
     name = f"generate_data() of {type(data).__name__}, worker {data.worker + 1}"
     batches = data.checked_batches()
@@ -167,7 +149,7 @@ def check_generator(data: Data, trial: ModelCheck = _accept_all, dtype: torch.dt
 
 
 def _check_batches(
-    name: str, batches: Iterable[tuple[Arrays, Arrays]], check_model: ModelCheck, dtype: torch.dtype
+    name: str, batches: Iterable[tuple[Arrays, Arrays]], check_model: ModelCheck | None, dtype: torch.dtype
 ) -> CheckReport:
     """Check all batches, up to the first that cannot be used."""
     result = CheckReport(name)
@@ -175,7 +157,8 @@ def _check_batches(
         for x, y in batches:
             first_row = result.samples
             result.add(x, y, dtype)
-            result.misfit = result.misfit or check_model(x, y, first_row)
+            if check_model and not result.misfit:
+                result.misfit = check_model(x, y, first_row)
     except DataError as error:
         result.fault = str(error) if name in str(error) else f"{name}: {error}"
     except OSError as error:

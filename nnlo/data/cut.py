@@ -101,8 +101,6 @@ def divide_rows(samples: int, shares: Sequence[int], least: int = LEAST_PART) ->
     """The rows of each worker: consecutive parts of the batch, in proportion to the workers' shares.
 
     Args:
-        samples: The size of the batch.
-        shares: A positive number for each worker.
         least: The smallest part. If the batch is too short for that, the workers with the smallest shares get an
             empty part, and among equal shares the last workers. With 0, rounding alone decides.
     """
@@ -130,8 +128,6 @@ def balance_parts(parts: list[slice], sizes: Sequence[float], shares: Shares, le
     Args:
         parts: A result of `divide_rows`. They stay as they are if no cut is cheaper, or if a worker has no sample.
         sizes: The size of each sample: above 0, and in ascending order.
-        shares: The shares of all workers.
-        least: The smallest part.
     """
     if len(sizes) < least * len(shares):
         return parts
@@ -178,8 +174,6 @@ def cut_global_batch(
     """The rows of each worker in a global batch. The caller must not change the list.
 
     Args:
-        samples: The size of the batch.
-        shares: The shares of all workers.
         full: The size of a full batch.
         fixed_size: The size of fixed micro-batches, of which each worker takes whole ones, or none; else None.
         sizes: The sizes of the samples, if the batch is sorted by them.
@@ -271,7 +265,6 @@ class BatchCut:
     Args:
         batch_size: The samples of a full batch.
         worker: The worker, or the rank's place in its team, from 0.
-        shares: The shares of all workers.
         fixed_size: The size of fixed micro-batches; None without them.
     """
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 import copy
 import math
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import wraps
 from pathlib import Path
@@ -242,24 +243,24 @@ class H5Data(Data):
 
     def locate_datasets(self, file: str) -> list[str]:
         """The datasets or tables of a file that hold the features, any labels, and any weights that are no column."""
-        reader = copy.copy(self)
-        reader.needs_labels = False
-        try:
-            with reader.__open_files.use(file, reader.schema) as handle:
-                specs = [selection.spec for selection in reader.__select_stored(file, handle)]
-        finally:
-            reader.drop_handles()
+        with self.__select_apart(file) as selections:
+            specs = [selection.spec for selection in selections]
         return [spec.name for spec in specs if spec.flag != WEIGHTS_FLAG or not spec.columns]
 
     @_retried
     def locate_samples(self, file: str) -> list[list[StoredCells]]:
         """Where the values of a file's samples are stored: first the features, then any labels and weights."""
+        with self.__select_apart(file) as selections:
+            return [[place for array in each.arrays for place in list_places(array.dataset)] for each in selections]
+
+    @contextmanager
+    def __select_apart(self, file: str) -> Iterator[list[ArraySelection]]:
+        """The arrays of a file, which may lack labels, through a handle that is closed afterwards."""
         reader = copy.copy(self)
         reader.needs_labels = False
         try:
             with reader.__open_files.use(file, reader.schema) as handle:
-                selections = reader.__select_stored(file, handle)
-                return [[place for array in each.arrays for place in list_places(array.dataset)] for each in selections]
+                yield reader.__select_stored(file, handle)
         finally:
             reader.drop_handles()
 
@@ -315,7 +316,7 @@ class H5Data(Data):
 
     @_retried
     def describe_file(self, file: str) -> FileLayout:
-        if self.whole_files and not self.__open_files.has_selections(file):  # a subclass has read it in its own way
+        if self.whole_files and file not in self.__open_files.selections:  # a subclass has read it in its own way
             return super().describe_file(file)
         with self.__open_files.use_layout(file, self.schema) as handle:
             selections = self.__select_stored(file, handle)
@@ -372,7 +373,7 @@ class H5Data(Data):
     @_retried
     def read_small_labels(self, file: str, most_bytes: int) -> Arrays | None:
         """All labels of a file; None if that takes more than `most_bytes`, other files, or code of the user's."""
-        if self.whole_files or not self.__open_files.has_selections(file):  # a subclass has inspected it in its own way
+        if self.whole_files or file not in self.__open_files.selections:  # a subclass has inspected it in its own way
             return None
         with self.__open_files.use(file, self.schema) as handle:
             arrays = [array for selection in self.__select_stored(file, handle)[1:] for array in selection.arrays]
@@ -403,12 +404,6 @@ class H5Data(Data):
         if self.whole_files:
             return super().read_spans(file, spans)
         return convert_samples(self.schema, file, *self.__read_pair(file, spans))
-
-    def fill_rows(self, file: str, start: int, stop: int, x: Arrays, y: Arrays) -> None:
-        if self.whole_files:
-            super().fill_rows(file, start, stop, x, y)
-        else:
-            self.fill_spans(file, [(start, stop)], x, y)
 
     @_retried
     def fill_spans(self, file: str, spans: Sequence[Span], x: Arrays, y: Arrays) -> None:
@@ -457,7 +452,7 @@ class H5Data(Data):
 
     def __select_stored(self, file: str, handle: h5py.File) -> list[ArraySelection]:
         """The features, and any labels and weights, of a file that is in use."""
-        if not self.__open_files.has_selections(file):
+        if file not in self.__open_files.selections:
             specs = [self.__features_spec, self.__labels_spec, *self.__weights_specs]
             may_lack_labels = self.__labels_spec.is_default and not (self.needs_labels or self.__weights_specs)
             if may_lack_labels and self.labels_name not in handle:

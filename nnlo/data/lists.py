@@ -47,12 +47,8 @@ def read_list_lines(path: str | Path) -> list[str]:
 def read_list(path: str | Path, flag: str) -> list[str]:
     """Find the data files that the value of a flag such as --train-data names.
 
-    Args:
-        path: A list file, an HDF5 file, a folder or a glob; or data files, folders and globs with commas between them.
-        flag: The flag, for messages.
-
-    Returns:
-        The files: those of a list in its order, those of a folder or glob sorted by name.
+    `path` is a list file, an HDF5 file, a folder or a glob; or data files, folders and globs with commas between them.
+    The files of a list come in its order, and those of a folder or glob sorted by name.
 
     Raises:
         DataError: If there are none, a list cannot be read, or a variable is not set.
@@ -73,7 +69,8 @@ def _iterate_files(path: str | Path, flag: str) -> Iterator[str]:
         parts = [name] if _exists(name) else split_paths(name) or [name]
         parts = [expand_path(part) for part in parts]
         if len(parts) == 1 and _is_list(parts[0]):
-            yield from _read_list_file(parts[0])
+            files = (file for line in read_list_lines(parts[0]) for file in _resolve_line(line, Path(parts[0])))
+            yield from _require_any(files, "the list is empty: write one path per line")
             return
         seen: set[str] = set()
         for file in chain.from_iterable(map(_find_files, parts)):
@@ -187,11 +184,6 @@ def _match(pattern: str, folder: Path) -> list[str]:
     return sorted({MatchedFile(folder / name) for name in glob.glob(pattern, root_dir=folder, recursive=True)})
 
 
-def _read_list_file(path: str) -> Iterator[str]:
-    files = (file for line in read_list_lines(path) for file in _resolve_line(line, Path(path)))
-    return _require_any(files, "the list is empty: write one path per line")
-
-
 def _resolve_line(line: str, list_path: Path) -> list[str]:
     """The files that a line of a list stands for, relative to the list's folder or else to the current one.
 
@@ -250,20 +242,17 @@ def summarize_files(source: FileList, flag: str) -> str:
     # Stored searches have the hash of the `repr` of a list, which is too large to build at once.
     digest = blake2b(b"[", digest_size=4)
     for number, file in enumerate(files):
-        part = (file.name, *(_read_ends(file) if file.is_file() else ()))
+        part: tuple[object, ...] = (file.name,)
+        if file.is_file():  # its first and last bytes tell it from others of that size
+            size = file.stat().st_size
+            with file.open("rb") as handle:
+                head = handle.read(_COMPARED_BYTES)
+                handle.seek(max(0, size - _COMPARED_BYTES))
+                part += (size, head, handle.read(_COMPARED_BYTES))
         separator = ", " if number else ""
         digest.update(f"{separator}{part!r}".encode())
     digest.update(b"]")
     return f"{len(files)} files, {digest.hexdigest()}"
-
-
-def _read_ends(file: Path) -> tuple[int, bytes, bytes]:
-    """The size of a file, and its first and last bytes, which tell it from others of that size."""
-    size = file.stat().st_size
-    with file.open("rb") as handle:
-        head = handle.read(_COMPARED_BYTES)
-        handle.seek(max(0, size - _COMPARED_BYTES))
-        return size, head, handle.read(_COMPARED_BYTES)
 
 
 def materialize(source: FileList) -> FileList:

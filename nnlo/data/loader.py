@@ -45,18 +45,7 @@ from nnlo.logs import LOG
 from nnlo.runtime.rng import RNG_LOCK, DataRngState, derive_numpy_seed, isolated_rng
 from nnlo.tensors.structure import clone_batch, count_samples, is_array, isolate_batch, map_leaves
 
-__all__ = [
-    "EMPTY_PART",
-    "Batch",
-    "BatchLoader",
-    "GeneratorLoader",
-    "IndexedLoader",
-    "PendingBatch",
-    "Submit",
-    "Tensors",
-    "as_batch",
-    "labels_dtype",
-]
+__all__ = ["EMPTY_PART", "Batch", "BatchLoader", "IndexedLoader", "PendingBatch", "Submit", "Tensors", "labels_dtype"]
 
 
 class NumpyFloats(np.ndarray[Any, Any]):
@@ -70,8 +59,6 @@ class GeneratorLoader(BatchLoader):
     Epochs and their batches can only be read in order, each once. Empty batches are skipped.
 
     Args:
-        data: Has the generator.
-        dtype: The model's type.
         turn: With (i, n), only the batches i, i + n, ... are taken.
         epoch_seed: The seed of the generator's random stream in an epoch; None if it needs no stream of its own.
         locator: Places the batches in the training; None if they are for something else.
@@ -116,7 +103,10 @@ class GeneratorLoader(BatchLoader):
 
     def _read_next(self, epoch: int, k: int) -> Batch | None:
         if epoch != self._epoch:
-            self._make_missed_passes(epoch)
+            # After a resume, make the passes that other workers have yet to finish, and drop their batches.
+            for missed in self.starts.take_missed_epochs(epoch) if self.starts else ():
+                with self._worker_context(missed, 0):
+                    deque(self._start_pass(missed), maxlen=0)
             self._epoch = epoch
             if k:
                 self.replay_check.resume_within(epoch, k * self.turn[1])
@@ -138,12 +128,6 @@ class GeneratorLoader(BatchLoader):
     def _make_batch(self, item: Any) -> Batch:
         x, y = item
         return make_batch(self.data, x, y, self.dtype)
-
-    def _make_missed_passes(self, epoch: int) -> None:
-        """After a resume, make the passes that other workers have yet to finish, and drop their batches."""
-        for missed in self.starts.take_missed_epochs(epoch) if self.starts else ():
-            with self._worker_context(missed, 0):
-                deque(self._start_pass(missed), maxlen=0)
 
     def _start_pass(self, epoch: int) -> Iterator[Any]:
         batches = filter(lambda item: count_batch(*self._describe(item)) > 0, self._own_batches(epoch))

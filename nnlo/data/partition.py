@@ -17,11 +17,11 @@ from nnlo.data.scheduler import even_share
 from nnlo.data.split import SplitSet
 from nnlo.errors import DataError, OptionsError
 from nnlo.options import parse_params
-from nnlo.registry import Registry
 
 #: The class of each sample of an index, shape (samples,).
 Classes = NDArray[np.int64]
 
+SPLITS = ("dirichlet", "even", "label", "shared")
 #: The most draws of a Dirichlet split, which is repeated until each worker has a sample.
 _MAX_DRAWS = 100
 #: Ranges in --classes are expanded, so they need a limit.
@@ -189,37 +189,28 @@ class DataSplit:
         self, data: Data, index: SampleIndex, workers: int, seed: int, classes: Classes | None = None
     ) -> Sequence[SampleIndex]:
         """The samples of each worker; reads `classes` unless they are given. Raises DataError if a part is empty."""
+        if self.name == "shared" or (self.name == "even" and workers == 1):
+            return [index] * workers
+        if self.name == "even":  # parts that differ by at most one sample, each spread over every file
+            folds = Folds(index, workers, seed)
+            return _LazyParts(workers, lambda worker: restrict_split(index, folds.make_set(worker, validates=True)))
         if classes is None:
-            classes = read_classes(data, index, f"--data-split {self}") if self.needs_classes else np.empty(0, np.int64)
-        return SPLITS[self.name](self, data, index, workers, seed, classes)
+            classes = read_classes(data, index, f"--data-split {self}")
+        if self.name == "label":
+            owner = _assign_by_label(classes, workers, seed, data.ignore_label)
+        else:
+            owner = _assign_by_dirichlet(classes, workers, seed, self.alpha)
+        parts = [SampleSubset.where(index, owner == worker) for worker in range(workers)]
+        if empty := [number for number, part in enumerate(parts, 1) if not part.samples]:
+            raise DataError(
+                f"--data-split {self}: worker {empty[0]} of {workers} would have no sample: start fewer ranks"
+            )
+        return parts
 
 
-_SplitFunction = Callable[[DataSplit, Data, SampleIndex, int, int, Classes], Sequence[SampleIndex]]
-SPLITS: Registry[_SplitFunction] = Registry("data split")
-
-
-def _split_evenly(
-    split: DataSplit, data: Data, index: SampleIndex, workers: int, seed: int, classes: Classes
-) -> Sequence[SampleIndex]:
-    """Parts that differ by at most one sample, each spread over every file (see `nnlo.data.fold`)."""
-    if workers == 1:
-        return [index]
-    folds = Folds(index, workers, seed)
-    return _LazyParts(workers, lambda worker: restrict_split(index, folds.make_set(worker, validates=True)))
-
-
-def _share_all(
-    split: DataSplit, data: Data, index: SampleIndex, workers: int, seed: int, classes: Classes
-) -> Sequence[SampleIndex]:
-    """Every worker has all samples."""
-    return [index] * workers
-
-
-def _split_by_label(
-    split: DataSplit, data: Data, index: SampleIndex, workers: int, seed: int, classes: Classes
-) -> Sequence[SampleIndex]:
-    """Whole classes, spread as evenly as possible; with more workers than classes, several workers share a class."""
-    is_ignored = np.asarray(classes == data.ignore_label)
+def _assign_by_label(classes: Classes, workers: int, seed: int, ignore_label: int | None) -> NDArray[np.int64]:
+    """The worker of each sample: whole classes, spread evenly; with more workers than classes, several share one."""
+    is_ignored = np.asarray(classes == ignore_label)
     present = np.unique(classes[~is_ignored])
     owner = np.empty(len(classes), dtype=np.int64)
     owner[is_ignored] = np.arange(is_ignored.sum()) % workers  # they form no class, or a worker might have only them
@@ -233,35 +224,18 @@ def _split_by_label(
             first, stop = even_share(workers, i, len(present))
             members = rng.permutation(np.flatnonzero(classes == label))
             owner[members] = first + np.arange(len(members)) % (stop - first)
-    return _parts_by_owner(index, owner, workers, split)
+    return owner
 
 
-def _split_by_dirichlet(
-    split: DataSplit, data: Data, index: SampleIndex, workers: int, seed: int, classes: Classes
-) -> Sequence[SampleIndex]:
+def _assign_by_dirichlet(classes: Classes, workers: int, seed: int, alpha: float) -> NDArray[np.int64]:
     """Divide each class in proportions from a symmetric Dirichlet distribution (Hsu et al. 2019, arXiv 1909.06335)."""
     rng = np.random.default_rng(seed)
     owner = np.empty(len(classes), dtype=np.int64)
     for _ in range(_MAX_DRAWS):
         for label in np.unique(classes):
             members = rng.permutation(np.flatnonzero(classes == label))
-            ends = np.cumsum(rng.dirichlet([split.alpha] * workers))[:-1]
+            ends = np.cumsum(rng.dirichlet([alpha] * workers))[:-1]
             owner[members] = np.searchsorted(ends * len(members), np.arange(len(members)), side="right")
         if len(np.unique(owner)) == workers:
             break
-    return _parts_by_owner(index, owner, workers, split)
-
-
-def _parts_by_owner(index: SampleIndex, owner: Classes, workers: int, split: DataSplit) -> list[SampleIndex]:
-    """The part of each worker; `owner` holds each sample's worker. Raises DataError if a worker has no sample."""
-    parts = [SampleSubset.where(index, owner == worker) for worker in range(workers)]
-    empty = [number for number, part in enumerate(parts, 1) if not part.samples]
-    if empty:
-        raise DataError(f"--data-split {split}: worker {empty[0]} of {workers} would have no sample: start fewer ranks")
-    return list(parts)
-
-
-SPLITS.register("even", _split_evenly)
-SPLITS.register("shared", _share_all)
-SPLITS.register("label", _split_by_label)
-SPLITS.register("dirichlet", _split_by_dirichlet)
+    return owner

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -87,10 +87,8 @@ class FileSource:
     """Training data in files, as far as the choice of the sample order depends on them.
 
     Attributes:
-        data: Reads the files.
         index: The samples that this rank trains on.
         order: Their order in blocks of consecutive samples.
-        sample: A few of the samples.
         buffer: The size of the shuffle buffer, in samples.
         capacity: That size before it is rounded to whole batches.
         largest_part: The most samples in the index of any rank.
@@ -116,7 +114,6 @@ class TrainingDataPlan:
         epoch_batches: The number of batches in the pool that all workers share, or in each worker's own.
         batches_per_assignment: The preferred number of batches to assign at once.
         sample: A few samples to try the model on; None if this rank has none.
-        make_loader: Builds this rank's loader.
         accuracy_batches: The training samples on which this rank measures accuracy.
         preload_batches: How many batches a worker should hold in advance, so that it can preload them.
         held_out: The samples that a split leaves for validation.
@@ -142,7 +139,6 @@ class TrainingDataPlan:
         rewind: Gives the generators that the data hold their states from before the set-up has read any batch.
         epoch_starts: What a checkpoint keeps of a stream, or of a subclass with `generate_data`; None for other data.
         replay_check: Is told the order of each epoch, if the user's code decides that order.
-        sampler: The user's sampler, if there is one.
     """
 
     samples: int
@@ -156,25 +152,26 @@ class TrainingDataPlan:
     files_digest: str | None = None
     source: FileSource | None = None
     order: str | None = None
-    order_settings: dict[str, Any] | None = field(default=None, kw_only=True)
-    locator: BatchLocator = field(kw_only=True)
-    index: SampleIndex | None = field(default=None, kw_only=True)
-    generated_batches: int = field(default=0, kw_only=True)
-    generated_size: int = field(default=0, kw_only=True)
-    cut: BatchCut | None = field(default=None, kw_only=True)
-    whole_reason: str = field(default="", kw_only=True)
-    first_batch: ProbeBatch | None = field(default=None, kw_only=True)
-    first_samples: Sequence[Any] = field(default=(), kw_only=True)
-    size_gain: str = field(default="", kw_only=True)
-    is_replicated: bool = field(default=False, kw_only=True)
-    digest_order: Callable[[int], int | None] = field(default=lambda epoch: None, kw_only=True)
-    longest_assignment: int = field(default=0, kw_only=True)
-    window_batches: int = field(default=0, kw_only=True)
-    reading: str = field(default="", kw_only=True)
-    rewind: Callable[[], None] | None = field(default=None, kw_only=True)
-    epoch_starts: EpochStarts | None = field(default=None, kw_only=True)
-    replay_check: ReplayCheck | None = field(default=None, kw_only=True)
-    sampler: SampledEpochs | None = field(default=None, kw_only=True)
+    _: KW_ONLY
+    order_settings: dict[str, Any] | None = None
+    locator: BatchLocator
+    index: SampleIndex | None = None
+    generated_batches: int = 0
+    generated_size: int = 0
+    cut: BatchCut | None = None
+    whole_reason: str = ""
+    first_batch: ProbeBatch | None = None
+    first_samples: Sequence[Any] = ()
+    size_gain: str = ""
+    is_replicated: bool = False
+    digest_order: Callable[[int], int | None] = field(default=lambda epoch: None)
+    longest_assignment: int = 0
+    window_batches: int = 0
+    reading: str = ""
+    rewind: Callable[[], None] | None = None
+    epoch_starts: EpochStarts | None = None
+    replay_check: ReplayCheck | None = None
+    sampler: SampledEpochs | None = None
 
     @property
     def batches(self) -> int:
@@ -197,7 +194,6 @@ class ValidationDataPlan:
 
     Attributes:
         samples: Their number; None if only a user's generator knows it.
-        make_loader: Builds their loader.
         sample: A few samples to try the model on, if there are any.
         batches: The number of batches, if every rank can read any of them; else 0.
         make_piece_loader: Builds a loader of the same batches that reads less at a time, if there is one.

@@ -72,7 +72,6 @@ class BatchLocator:
 
     Attributes:
         worker: The worker, from 0.
-        workers: The number of workers.
         batches: The number of batches in an epoch of its pool.
         sharers: The number of workers that draw on that pool.
         is_lockstep: Whether each of them takes an `even_share`, so that their first batches make the first step.
@@ -119,7 +118,6 @@ class _BatchPool:
     """The batches that are still to be assigned: `returned` spans first, then those from batch `next` of `epoch` on.
 
     Attributes:
-        batches: The number of batches in an epoch.
         workers: The workers that draw on this pool.
         served: Those that have had their share of this epoch, if epochs are shared evenly.
     """
@@ -158,7 +156,6 @@ class BatchScheduler:
     Args:
         batches: The batches per epoch of the common pool, or of one pool for each worker.
         workers: The ranks of the workers.
-        epochs: The number of epochs.
         grain: The longest span to assign at a time.
         unit: The number of batches behind one update.
         synchronous: Whether all batches of an epoch must be done before any of the next is assigned.
@@ -315,29 +312,23 @@ class BatchScheduler:
             for pool in self.pools:
                 pool.epoch = max(pool.epoch, first_unstarted)
             for saved in state["pools"]:
-                self._load_pool(self._pool_by_number(saved["workers"][0]), saved, kept)
+                pool = self._pool_by_number(saved["workers"][0])
+                pool.epoch = saved["epoch"]
+                pool.next = saved["next"]
+                served = [number for number in saved["served"] if number in kept]
+                pool.served = {worker for worker, number in self._numbers.items() if number in served}
+                pool.returned = [BatchSpan(*span) for span in saved["returned"]]
             for number, spans in state["granted"].items():
-                self._load_assigned(number, [BatchSpan(*span) for span in spans], number in kept)
+                if number in kept:
+                    self.assigned[list(self._numbers)[number - 1]] = [BatchSpan(*span) for span in spans]
+                else:
+                    for span in spans:
+                        insort(self._pool_by_number(number).returned, BatchSpan(*span))
         self._epoch = None
         return restarts
 
     def _pool_by_number(self, number: int) -> _BatchPool:
         return self.pools[number - 1 if len(self.pools) > 1 else 0]
-
-    def _load_pool(self, pool: _BatchPool, saved: dict[str, Any], kept: Collection[int]) -> None:
-        pool.epoch = saved["epoch"]
-        pool.next = saved["next"]
-        pool.served = {
-            worker for worker, number in self._numbers.items() if number in kept and number in saved["served"]
-        }
-        pool.returned = [BatchSpan(*span) for span in saved["returned"]]
-
-    def _load_assigned(self, number: int, spans: list[BatchSpan], is_kept: bool) -> None:
-        if is_kept:
-            self.assigned[list(self._numbers)[number - 1]] = spans
-            return
-        for span in spans:
-            insort(self._pool_by_number(number).returned, span)
 
     def remove_worker(self, worker: int) -> None:
         """Remove a worker; the batches that it has not done return to its pool, for the others that share it.

@@ -64,9 +64,7 @@ class FileSummary:
     """What the inspection of one file has found.
 
     Attributes:
-        samples: The number of samples.
         form: The types and shapes of one sample.
-        layout: What else the file says about its samples.
         fault: Why the file cannot be used; empty if it can.
         absent: For a missing dataset or column, what `common_missing_error` needs.
         content: The digest by which a later training recognizes the file; None if it has none, "" if none was taken.
@@ -95,7 +93,6 @@ class Schema:
     Attributes:
         file: The first of them.
         form: The types and shapes of a sample in that file.
-        layout: The layout of that file.
         others: The other forms that occur.
         enums: All numberings of enums and categories that occur, each with its dataset or column and its first file.
         stamps: The state of each file when it was inspected.
@@ -124,19 +121,7 @@ class Schema:
         ]
 
     def merge(self, file: str, form: str, layout: FileLayout) -> Schema:
-        """Add a file.
-
-        Args:
-            file: Its name.
-            form: The types and shapes of one of its samples.
-            layout: Its layout.
-
-        Returns:
-            The schema of all files, with this one.
-
-        Raises:
-            DataError: If its samples would mean something else than those of the others.
-        """
+        """The schema with a further file. Raises DataError if its samples mean something else than the others'."""
         if self.layout.missing_labels and not layout.missing_labels:
             raise DataError(f"{file}: has labels, while {self.file} has none")
         require_same_keys(file, layout.input_keys, self.file, self.layout.input_keys)

@@ -91,10 +91,8 @@ class ShareScheduler(BatchScheduler):
             straggler = self._find_straggler()
             if count := self._count_takeover(straggler, worker):
                 return None if is_busy else self._take_end(straggler, count)
-        return self._take_share() if pool.epoch < self.epochs else None
-
-    def _take_share(self) -> BatchSpan:
-        pool = self._pool
+        if pool.epoch >= self.epochs:
+            return None
         if not pool.next:  # earlier epochs count less, since speeds may change
             self._speeds = {worker: -(-speed // 2) for worker, speed in self._speeds.items()}
         return pool.take(self._share - pool.next % self._share)

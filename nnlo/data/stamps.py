@@ -31,9 +31,7 @@ class FileStamps:
     def guard(self, file: str, sources: Sequence[str] | None = None) -> Iterator[None]:
         """A context for reading a file. Raises DataError if that has changed, before or meanwhile.
 
-        Args:
-            file: The file.
-            sources: Those of its sources that are read; None for all.
+        `sources` are those of its sources that are read; None for all.
         """
         stamps = self._stamps.get(file, {})
         if sources is not None:

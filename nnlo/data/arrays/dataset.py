@@ -43,7 +43,6 @@ class ArrayDataset:
     Args:
         source: Anything for which `holds_arrays` is true.
         keys: Chooses among the columns of a table, or the items of a mapping.
-        name: What the source is called in messages.
 
     Raises:
         OptionsError: If the arrays differ in length, or lack what `keys` name.

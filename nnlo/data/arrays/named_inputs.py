@@ -9,33 +9,22 @@ from nnlo.errors import DataError
 from nnlo.tensors.structure import LABEL_NAMES, find_label_key
 
 
-def _split_labels(file: str, loaded: Any) -> Any:
-    """A dict of inputs and labels as (inputs, labels); anything else as it is. Raises DataError."""
-    if not isinstance(loaded, Mapping):
-        return loaded
-    label_key = find_label_key(loaded)
-    if label_key is None:
-        raise DataError(
-            f"{file}: load_data() gives a dict without labels: return (inputs, labels), or give the labels one of "
-            f"the keys {', '.join(LABEL_NAMES)}"
-        )
-    return {key: value for key, value in loaded.items() if key != label_key}, loaded[label_key]
-
-
 def list_inputs(file: str, loaded: Any) -> tuple[Any, tuple[str, ...]]:
     """Replace a dict of inputs by the list of its arrays, sorted by key so that the lists of all files agree.
 
-    Args:
-        file: The name of the file, for messages.
-        loaded: What `load_data` has returned for it.
-
-    Returns:
-        `loaded` with the list, and the keys in the order of the dict; no keys if the inputs are no dict.
+    Returns what `load_data` has `loaded` with that list, and the keys in the order of the dict; no keys without a dict.
 
     Raises:
         DataError: If a key is no string, or a single dict has no labels.
     """
-    loaded = _split_labels(file, loaded)
+    if isinstance(loaded, Mapping):
+        label_key = find_label_key(loaded)
+        if label_key is None:
+            raise DataError(
+                f"{file}: load_data() gives a dict without labels: return (inputs, labels), or give the labels one of "
+                f"the keys {', '.join(LABEL_NAMES)}"
+            )
+        loaded = {key: value for key, value in loaded.items() if key != label_key}, loaded[label_key]
     if not (isinstance(loaded, (tuple, list)) and loaded and isinstance(loaded[0], Mapping)):
         return loaded, ()
     inputs, *others = loaded

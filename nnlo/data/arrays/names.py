@@ -157,14 +157,8 @@ def has_other_order(names: DataNames, known: DataNames) -> bool:
 def find_difference(names: DataNames, known: DataNames, subject: str, source: str) -> Difference | None:
     """Compare the arrays for which two sets of data both have names.
 
-    Args:
-        names: The names of the data to check.
-        known: The names of the data that they should match.
-        subject: What the message calls the data to check, such as a file.
-        source: What the message calls the other data.
-
-    Returns:
-        The first other order, or else the first other difference; None if there is no difference.
+    Returns the first other order, or else the first other difference, if there is one. Its message calls the data of
+    `names` the `subject`, and those that they should match the `source`.
     """
     differences = []
     for key, own in names.items():

@@ -91,14 +91,13 @@ class _VirtualArray(LazyArray):
         super().__init__(len(dataset), read_dimensions(dataset))
         self.stored = dataset
         self._dataset = VirtualDataset(dataset)
-        self._unchecked: h5py.Dataset | None = dataset
+        self._is_checked = False
 
     def take(self, rows: Rows) -> Any:
         with _READ_LOCK:
-            if self._unchecked is not None and (text := describe_unwritten(self._unchecked, axis=0)):
-                file = self._unchecked.file.filename
-                warn_once(f"{file}: {text}: they are read as zeros: {UNWRITTEN_FIX}")
-            self._unchecked = None
+            if not self._is_checked and (text := describe_unwritten(self.stored, axis=0)):
+                warn_once(f"{self.stored.file.filename}: {text}: they are read as zeros: {UNWRITTEN_FIX}")
+            self._is_checked = True
             return self._dataset.take(rows)
 
 

@@ -20,6 +20,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import closing
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from itertools import chain, islice
 from math import prod
@@ -283,6 +284,7 @@ def _list_tensors(*sides: Tensors) -> list[Tensor]:
     return [tensor for side in sides for tensor in (side if isinstance(side, list) else [side])]
 
 
+@dataclass(eq=False)
 class _WindowsAhead:
     """Keeps the reading thread busy: starts to read the next windows, as far as the shuffle buffer has room.
 
@@ -290,15 +292,14 @@ class _WindowsAhead:
     very next batch, since they would have to be read twice.
 
     Args:
-        buffer: Reads in the background.
-        order: Says which windows a batch needs.
         depth: The number of windows to expect for each stream.
     """
 
-    def __init__(self, buffer: ShuffleBuffer, order: SampleOrder, depth: int) -> None:
-        self._buffer = buffer
-        self._order = order
-        self._depth = depth
+    buffer: ShuffleBuffer
+    order: SampleOrder
+    depth: int
+
+    def __post_init__(self) -> None:
         self._expected: set[int] = set()
         self._last_request: object = None
 
@@ -307,9 +308,9 @@ class _WindowsAhead:
         protected = keep | self._expected
         reads = []
         for window in windows:
-            read = self._buffer.start_reading(window, protected)
+            read = self.buffer.start_reading(window, protected)
             if read is None and is_next:
-                read = self._buffer.start_reading(window, keep)
+                read = self.buffer.start_reading(window, keep)
                 self.forget()  # some expected window is gone
             if read is None:
                 return None
@@ -323,13 +324,13 @@ class _WindowsAhead:
         if request == self._last_request:  # as for most batches, which use the windows of the batch before
             return
         self._last_request = request
-        most = self._depth * self._order.count_streams(rows)
-        windows = (window for span in upcoming for window in self._order.windows_of(span, rows))
+        most = self.depth * self.order.count_streams(rows)
+        windows = (window for span in upcoming for window in self.order.windows_of(span, rows))
         # The streams change windows at different batches, so an expected window may come later than the first `most`.
         following = list(islice((window for window in windows if window not in keep), 3 * most))
         self._expected.intersection_update(following)
         for window in following:
-            if len(self._expected) >= most or self._buffer.start_reading(window, {*keep, *self._expected}) is None:
+            if len(self._expected) >= most or self.buffer.start_reading(window, {*keep, *self._expected}) is None:
                 return
             self._expected.add(window)
 

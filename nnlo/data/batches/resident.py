@@ -34,7 +34,6 @@ class ResidentData:
         loader: Has `fixed_samples`.
         batch: One of its batches, which shows the types and the shapes.
         device: A device with streams.
-        submit: Reads in the background.
 
     Attributes:
         is_complete: Whether all samples are there, so that `read` may be called.

@@ -39,11 +39,7 @@ class SequentialLoader(IndexedLoader):
     """Any batch by its number. A large batch is read anew each time, since the caller may have changed it in place.
 
     Args:
-        data: Reads the files.
-        index: Locates the samples in the files.
-        order: The batches and the windows.
         form: Samples `without_rows`, which tell the types and shapes.
-        dtype: The model's type.
     """
 
     def __init__(

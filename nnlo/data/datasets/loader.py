@@ -138,8 +138,6 @@ class DatasetLoader(BatchLoader):
     """Reads any batch by its number: in loader processes if there are any, else on the thread that takes it.
 
     Args:
-        data: The dataset.
-        order: The samples of each batch.
         dtype: The model's type, to which the floats of numpy arrays are cast.
         stride: The number of workers in lockstep. Each is assigned an `even_share` of the numbers; these are mapped to
             the order in such a way that the workers take consecutive batches in each step.

@@ -27,6 +27,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import cached_property, partial
 from multiprocessing import popen_fork
 from multiprocessing.connection import Connection, Pipe
@@ -90,12 +91,15 @@ class LoaderProcesses:
         self._timeout = loader.timeout or None
         method = (loader.multiprocessing_context or multiprocessing).get_start_method(allow_none=True)
         self._forks = method == "fork" or (method is None and sys.platform == "linux")
+        self._lock = threading.RLock()
+        self._forget()
+
+    def _forget(self) -> None:
         self._template: _Template | None = None
         self._epochs: tuple[EpochStart, ...] = ()
         self._persistent: dict[int, LoaderPass] = {}  # by their seeds, since virtual ranks share this object
         self._trials: LoaderPass | None = None
         self._running: WeakSet[_LoaderProcess] = WeakSet()
-        self._lock = threading.RLock()
 
     @cached_property
     def count(self) -> int:
@@ -181,12 +185,6 @@ class LoaderProcesses:
             self.close()
             self._template, self._epochs, self._persistent, self._trials, self._running = kept
 
-    def _forget(self) -> None:
-        self._template = self._trials = None
-        self._epochs = ()
-        self._persistent = {}
-        self._running = WeakSet()
-
     def close(self) -> None:
         """End the processes. A later call starts others."""
         with self._lock:
@@ -264,32 +262,28 @@ class _Template:
         self._connection.close()
 
 
+@dataclass(eq=False)
 class _LoaderProcess:
     """One loader process, and the thread that waits for its answers.
 
     Once this object is dropped and has no more calls, the process finds its connection closed, and ends.
     """
 
-    def __init__(
-        self,
-        template: _Template,
-        setup: ProcessSetup,
-        timeout: float | None,
-        replace_template: Callable[[], _Template | None],
-        has_position: bool,
-    ) -> None:
-        self._setup = setup
-        self._timeout = timeout
-        self._replace_template = replace_template
-        self._has_position = has_position
+    template: _Template
+    setup: ProcessSetup
+    timeout: float | None
+    replace_template: Callable[[], _Template | None]
+    has_position: bool
+
+    def __post_init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "loading")
         self._calling = threading.Lock()
         self.is_closed = False
-        self._start(template)
+        self._start(self.template)
 
     def _start(self, template: _Template) -> None:
         self.template = template
-        self._child = template.fork(self._setup)
+        self._child = template.fork(self.setup)
         self._is_ready = False
         #: Whether a process that loads the dataset itself could take over.
         self._is_movable = template.has_dataset
@@ -299,13 +293,13 @@ class _LoaderProcess:
 
     def _call(self, method: str, arguments: tuple[Any, ...]) -> Any:
         result, failure = self._exchange(method, arguments)
-        if failure and self._is_movable and _FORK_FAILURE.search(failure[0]) and (other := self._replace_template()):
+        if failure and self._is_movable and _FORK_FAILURE.search(failure[0]) and (other := self.replace_template()):
             self._start(other)
             result, failure = self._exchange(method, arguments)
         if failure:
             raise_if_io_error("reading the dataset in a loader process", failure[0])
             raise RuntimeError(f"{failure[0]}\nin a loader process:\n{failure[1]}")
-        self._is_movable &= not self._has_position
+        self._is_movable &= not self.has_position
         return result
 
     def _exchange(self, method: str, arguments: tuple[Any, ...]) -> Any:
@@ -315,10 +309,10 @@ class _LoaderProcess:
                 connection.recv_bytes()
                 self._is_ready = True
             connection.send((method, arguments))
-            if wait_running(connection.poll, self._timeout):
+            if wait_running(connection.poll, self.timeout):
                 return transfer.receive(connection)
             self.template.kill(self._child).result()  # its late answer would be taken for that to the next call
-            raise DataError(f"a loader process has given no batch in {self._timeout} s: raise the DataLoader's timeout")
+            raise DataError(f"a loader process has given no batch in {self.timeout} s: raise the DataLoader's timeout")
         code = self.template.kill(self._child).result()
         kind = LoaderKilled if code < 0 else DataError
         fault = f"a loader process has ended with code {code}"

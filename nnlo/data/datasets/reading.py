@@ -114,7 +114,6 @@ class PartKeys(list[Any]):
     Args:
         keys: The keys of the global batch.
         rows: The worker's slice of them.
-        reading: How to read.
         seed: The seed of the global batch. A sample's seed is the sum of this and its row among `keys`.
         sorting: If the batch is sorted by size, the rows of `keys` in that order. `rows` then counts in that order.
     """
@@ -306,7 +305,6 @@ class TeamKeys(PartKeys):
         keys: The keys of the whole batch.
         rows: This rank's slice of them.
         parts: The slices of all ranks.
-        reading: How to read.
     """
 
     def __init__(self, keys: Any, rows: slice, parts: Sequence[slice], reading: Reading) -> None:

@@ -22,8 +22,6 @@ class _PlainPasses:
     """A batch sampler, with all that a plain loop draws from its generator in an epoch.
 
     Attributes:
-        sampler: Yields the batches.
-        loader: The training loader.
         val_loader: A loader that shares the generator, and is read once in each validation.
         validation_freq: The epochs from one validation to the next.
     """

@@ -14,7 +14,6 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
-from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from multiprocessing import popen_fork
@@ -25,6 +24,7 @@ from typing import Any, NamedTuple, NoReturn
 import numpy.random  # noqa: F401 - NumPy loads it on first use, which each loader process would pay for
 import torch
 
+from nnlo.data.buffer import run_now
 from nnlo.data.datasets import transfer
 from nnlo.data.datasets.transfer import ProcessPickle, load_in_process
 from nnlo.runtime.launcher import LAUNCHERS, list_time_limit_signals, survive_time_limit
@@ -107,7 +107,7 @@ def run_interpreter(descriptor: int, parent: int, loads: bool) -> None:
     with suppress(EOFError, OSError):
         load: Callable[[], LoaderSetup] = partial(load_in_process, connection.recv_bytes())
         if loads:
-            load = _settle(partial(_load_for_forks, load))
+            load = run_now(partial(_load_for_forks, load)).result  # which raises any error in a loader process
         _serve_forks(load, connection, has_dataset=loads)
     os._exit(0)
 
@@ -161,7 +161,7 @@ def _serve_forks(load: Callable[[], LoaderSetup], connection: Connection, has_da
         codes |= {pid: code for pid, code in ended.items() if code}
         prepare: Callable[[], LoaderSetup] = partial(_begin_epochs, load, request.epochs)
         if has_dataset and request.advances_template:
-            load = prepare = _settle(prepare)
+            load = prepare = run_now(prepare).result
         gc.freeze()  # a collection in the fork would copy the template's pages
         # Had the rank made this pipe, one of its forks could keep the child's end open, and so hide the child's death.
         ranks_end, childs_end = Pipe()
@@ -177,16 +177,6 @@ def _serve_forks(load: Callable[[], LoaderSetup], connection: Connection, has_da
     for child in children.values():
         child.wait()
     connection.send(None)
-
-
-def _settle(prepare: Callable[[], LoaderSetup]) -> Callable[[], LoaderSetup]:
-    """Call `prepare` now. Return a function that gives its result, or raises its error in a loader process."""
-    outcome: Future[LoaderSetup] = Future()
-    try:
-        outcome.set_result(prepare())
-    except Exception as error:
-        outcome.set_exception(error)
-    return outcome.result
 
 
 def _begin_epochs(load: Callable[[], LoaderSetup], epochs: tuple[EpochStart, ...]) -> LoaderSetup:
@@ -210,7 +200,7 @@ def _run_loader_process(
     _unshare_file_positions()
     _follow_parent(parent)
     with suppress(EOFError, OSError):
-        prepare = _settle(prepare)
+        prepare = run_now(prepare).result
         connection.send_bytes(b"")
         _serve(prepare, setup, connection)
     os._exit(0)

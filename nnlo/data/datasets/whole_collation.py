@@ -22,7 +22,6 @@ class WholeCollation:
     """A batch that was collated whole, beside its micro-batches, which were collated apart.
 
     Args:
-        whole: The batch.
         batches: The micro-batches, in their order.
         rows: For each, as many rows as it has samples.
 
@@ -43,21 +42,16 @@ class WholeCollation:
 
         A count, as of samples or tokens, is that of the micro-batch, just as a worker gets that of its part.
         """
-        counts = self._find_counts()
+        counts = {}  # by their places, the micro-batches' numbers that add up to that of the whole batch
+        for place, (whole, *parts) in self._alignment.numbers.items():
+            total = _read_number(whole)
+            if total and math.isclose(total, sum(map(_read_number, parts)), rel_tol=1e-5):
+                counts[place] = parts
         batches = []
         for number, rows in enumerate(self._cut):
             own = {place: parts[number] for place, parts in counts.items()}
             batches.append(self._alignment.take(self._whole, rows, own))
         return batches
-
-    def _find_counts(self) -> dict[str, list[Any]]:
-        """By their places, the micro-batches' numbers that add up to that of the whole batch."""
-        counts = {}
-        for place, (whole, *parts) in self._alignment.numbers.items():
-            total = _read_number(whole)
-            if total and math.isclose(total, sum(map(_read_number, parts)), rel_tol=1e-5):
-                counts[place] = parts
-        return counts
 
 
 def is_joined_from(whole: Any, parts: Sequence[Any], samples: int) -> bool:

@@ -139,8 +139,7 @@ class _MapReader(_Reader):
         if self.indexes_arrays:
             rows = np.asarray(rows if self.subset_rows is None else self.subset_rows[rows], dtype=np.int64)
             return map_leaves(self.arrays, is_column, partial(take_rows, rows=rows))
-        randomness = nullcontext() if seed is None else isolated_rng(seed, for_data=True)
-        with randomness:
+        with nullcontext() if seed is None else isolated_rng(seed, for_data=True):
             self.set_epoch(epoch)
             if isinstance(rows, PartKeys):
                 collate = partial(self._collate, is_only_batch=not rows.reading.size)
@@ -193,11 +192,9 @@ class DatasetData(Data):
 
     Args:
         dataset: Has `__len__` and `__getitem__`, or is an `ArrayDataset`.
-        batch_size: As for `Data`.
         loader: The DataLoader whose `collate_fn`, `num_workers` and `worker_init_fn` to use, if there is one.
         shuffles: Whether each epoch has a random order; otherwise it has that of the dataset.
-        drop_last: Whether a last batch that is not full is left out.
-        sampler: Chooses the samples of each batch, in place of the two arguments before.
+        sampler: Chooses the samples of each batch, in place of `shuffles` and `drop_last`.
     """
 
     #: Whether `dataset` is a Subset that stands for the sampler of the user's DataLoader.
@@ -402,8 +399,7 @@ class IterableData(Data):
         super().__init__(batch_size)
         self.shards_itself = getattr(loader.dataset, "shards_itself", False)
         size = None if loader.batch_size is None else batch_size
-        collate_fn = choose_collate(loader.collate_fn)
-        self.collate_fn = collate_fn
+        self.collate_fn = collate_fn = choose_collate(loader.collate_fn)
         self.stacks_samples = loader.collate_fn is default_collate
         self.marks_numpy_floats = is_marking(collate_fn)
         self._loader = DataLoader(loader.dataset, size, collate_fn=collate_fn, drop_last=loader.drop_last)

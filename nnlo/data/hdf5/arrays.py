@@ -48,7 +48,6 @@ class StoredArray:
     """An array in a dataset, which is read with the samples along axis 0.
 
     Attributes:
-        dataset: The dataset that holds it.
         axis: The dataset's axis of samples.
         shape: The shape as it is read.
         dtype: The type of its elements as they are stored.
@@ -197,14 +196,9 @@ def _cut_spans(spans: Sequence[Span], step: int) -> Iterator[Span]:
 
 
 def read_arrays(arrays: Sequence[StoredArray], spans: Sequence[Span]) -> list[Array]:
-    """Read rows of several arrays, with one pass over each dataset.
+    """The unpacked values of each array in these spans, concatenated, with one pass over each dataset.
 
-    Args:
-        arrays: What to read.
-        spans: The rows to read, at least one span; those beyond the end of an array are left out.
-
-    Returns:
-        For each array, the unpacked values of these rows, concatenated.
+    There must be at least one span. Rows beyond the end of an array are left out.
     """
     by_dataset: dict[tuple[h5py.Dataset, int], list[int]] = defaultdict(list)
     for position, array in enumerate(arrays):

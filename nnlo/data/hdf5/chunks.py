@@ -144,9 +144,7 @@ class ChunkDecoder:
     """Reads rows of a dataset that `make_decoder` accepts.
 
     Args:
-        dataset: The open dataset.
-        order: Its axes in the order in which they are read, beginning with that of the samples.
-        filters: Its filters.
+        order: The dataset's axes in the order in which they are read, beginning with that of the samples.
         threads: The most threads that decode; None for those of the rank's cores.
     """
 
@@ -254,7 +252,8 @@ class ChunkDecoder:
 
         run_tasks(make_tasks(), min(whole_tasks, self.count_threads()) if whole_tasks > 1 else 1)
         for chunk in left_to_hdf5:
-            self._place(self._read_with_hdf5(chunk), chunk)
+            region = [slice(at, at + size) for at, size in zip(self._locate(chunk), self._chunk_shape, strict=True)]
+            self._place(np.asarray(self._dataset[tuple(region)]), chunk)
 
     def _locate(self, chunk: _Chunk) -> tuple[int, ...]:
         destination, tile = chunk
@@ -287,10 +286,6 @@ class ChunkDecoder:
                 left_to_hdf5.append(chunk)
             else:
                 self._place(np.ndarray(self._chunk_shape, self._dtype, data), chunk)
-
-    def _read_with_hdf5(self, chunk: _Chunk) -> Array:
-        region = tuple(slice(at, at + size) for at, size in zip(self._locate(chunk), self._chunk_shape, strict=True))
-        return np.asarray(self._dataset[region])
 
     def _place(self, values: Array, chunk: _Chunk) -> None:
         """Copy the wanted rows of a decoded chunk to their destination."""
@@ -365,7 +360,13 @@ class _Helpers:
     def offer(self, task: Task) -> None:
         """Leave a task to the helpers, or run it if they have enough to do."""
         if len(self._threads) < self._most and not self._waiting.empty():
-            self._start_thread()
+            thread = threading.Thread(target=self._work, name=THREAD_NAME, daemon=True)
+            try:
+                thread.start()
+            except RuntimeError:  # the system allows no further thread
+                self._most = len(self._threads)
+            else:
+                self._threads.append(thread)
         if self._waiting.qsize() < WAITING_TASKS * self._most:
             self._waiting.put(task)
         else:
@@ -384,15 +385,6 @@ class _Helpers:
         self._waiting.put(None)
         for thread in self._threads:
             thread.join()
-
-    def _start_thread(self) -> None:
-        thread = threading.Thread(target=self._work, name=THREAD_NAME, daemon=True)
-        try:
-            thread.start()
-        except RuntimeError:  # the system allows no further thread
-            self._most = len(self._threads)
-        else:
-            self._threads.append(thread)
 
     def _work(self) -> None:
         try:
@@ -423,7 +415,6 @@ def undo_filters(stored: bytes, filters: Sequence[Filter], skipped: int, nbytes:
     """Decode a chunk.
 
     Args:
-        stored: The chunk as it is in the file.
         filters: The dataset's filters, for which `_can_undo` holds.
         skipped: The chunk's filter mask, with a bit for each filter that was not applied to this chunk.
         nbytes: The size of a decoded chunk.

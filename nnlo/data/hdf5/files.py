@@ -67,16 +67,7 @@ def find_missing_filter(dataset: h5py.Dataset) -> tuple[str, str] | None:
 
 
 def check_sources(file: str, dataset: h5py.Dataset, is_unpacked: bool) -> None:
-    """Check the datasets in which a virtual dataset has its samples.
-
-    Args:
-        file: The name of its file, for messages.
-        dataset: Any dataset.
-        is_unpacked: Whether its values are unpacked when they are read.
-
-    Raises:
-        DataError: If a source is missing, or is packed in a way of its own.
-    """
+    """Raises DataError if a virtual dataset lacks a source, or `is_unpacked` and has one that is packed otherwise."""
     for source, path, name in find_sources(dataset):
         if is_pattern(source):
             continue

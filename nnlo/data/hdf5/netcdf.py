@@ -96,18 +96,9 @@ class Packing:
 
 
 def read_packing(file: str, dataset: h5py.Dataset, not_missing: int | None = None) -> Packing | None:
-    """The packing that a dataset's attributes declare.
+    """The packing that a dataset's attributes declare; None if the stored numbers are the values. Raises DataError.
 
-    Args:
-        file: The name of its file, for messages.
-        dataset: Any dataset.
-        not_missing: A number that does not become NaN, unless the values are scaled.
-
-    Returns:
-        None if the stored numbers are the values.
-
-    Raises:
-        DataError: If one of these attributes does not hold what it should.
+    `not_missing` is a number that does not become NaN, unless the values are scaled.
     """
     dtype = dataset.dtype.base
     if not len(dataset.attrs) or dtype.kind not in "iuf":

@@ -78,10 +78,6 @@ class OpenFiles:
             yield handle
             self._close_datasets(file)
 
-    def has_selections(self, file: str) -> bool:
-        """Whether the datasets of a file are open."""
-        return file in self.selections
-
     def keep_selections(self, file: str, handle: h5py.File, selections: list[ArraySelection]) -> None:
         """Keep the datasets of a file that is in use open."""
         self.selections[file] = selections
@@ -132,7 +128,7 @@ class OpenFiles:
         if self._pid != os.getpid():
             self._start(OpenFileRegistry())
         if file in self.handles and not self.handles[file]:  # closed by `close_with_siblings`
-            self._close(file)
+            self._forget(file).close()
         if file not in self.handles:
             if not can_open_another(len(self.handles)):
                 # It closes with its last reference. `close()` would visit the objects of all other open files.
@@ -166,10 +162,7 @@ class OpenFiles:
     def _drop_handle(self, file: str) -> None:
         if file in self.handles:  # another thread may have closed it before this reader's turn
             with suppress(OSError, RuntimeError):  # closing a bad handle may fail too
-                self._close(file)
-
-    def _close(self, file: str) -> None:
-        self._forget(file).close()
+                self._forget(file).close()
 
     def _forget(self, file: str) -> OpenFile:
         """Remove all that is kept of a file, and return its handle."""

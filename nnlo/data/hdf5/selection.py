@@ -93,13 +93,9 @@ class ArraySpec:
     @classmethod
     def of(cls, name: DatasetName, flag: str, columns: str | Sequence[str] | None = None) -> ArraySpec:
         """From one or more names or (names, function), and columns as a list or "a,b". Raises OptionsError."""
-        picked: Sequence[str]
-        if isinstance(columns, str):
-            picked = split_words(columns)
-        elif columns is None:
+        picked = split_words(columns) if isinstance(columns, str) else columns
+        if picked is None:
             picked = []
-        else:
-            picked = columns
         if not np.iterable(picked) or not all(isinstance(column, str) for column in picked):
             raise OptionsError(f"{_COLUMNS_FLAGS[flag]} must be a list of names, not {columns!r}")
         names: Any = name
@@ -140,14 +136,9 @@ class ArraySelection:
         return [name for name in dict.fromkeys((*self.spec.trained_order, *fields, *stored)) if name in stored]
 
     def assemble(self, values: list[Array], fields: Sequence[str] = ()) -> Arrays:
-        """Turn what was read from `arrays` into what is trained on.
+        """Turn the same rows of each of the `arrays` into what is trained on; `fields` as for `list_fields`.
 
-        Args:
-            values: The same rows of each array.
-            fields: The order of a compound dataset's fields in the first file, as for `list_fields`.
-
-        Returns:
-            An array, or a list of them for a group, or whatever the user's function makes of that.
+        That is an array, or a list of them for a group, or whatever the user's function makes of that.
         """
         result: Arrays = values if self.members else values[0]
         if self.spec.flag == WEIGHTS_FLAG:
@@ -203,18 +194,11 @@ def select_arrays(
     ignore_label: int | None,
     read_threads: int | None = None,
 ) -> list[ArraySelection]:
-    """Find the arrays of a file, without reading samples.
+    """Find the arrays of a file for each of `specs`, without reading samples.
 
     Args:
-        file: The file's name, for messages.
-        handle: The open file.
         specs: The features, perhaps the labels, and after those perhaps the weights.
-        samples_last: Whether the samples are on the last axis of a dataset.
         ignore_label: A label that stays a number even if it is the file's fill value.
-        read_threads: As for `StoredArray`.
-
-    Returns:
-        A selection for each of `specs`.
 
     Raises:
         DataError: If something is missing, damaged or does not hold numbers.
@@ -544,13 +528,8 @@ class MissingDatasetError(DataError):
 def common_missing_error(files: Sequence[str], absent: Sequence[Sequence[str]], flag: str) -> DataError | None:
     """Make one error for a dataset name that no file of the list has, in place of an error for each file.
 
-    Args:
-        files: The list.
-        absent: For each file, the `what`, `contents` and `flag` of its `MissingDatasetError`; empty if it has none.
-        flag: The flag that gave the list.
-
-    Returns:
-        None unless all files lack the same dataset.
+    `absent` has for each file the `what`, `there` and `flag` of its `MissingDatasetError`, or nothing, and `flag` has
+    given the list. Returns None unless all files lack the same dataset.
     """
     if not all(absent) or len({(name, name_flag) for name, _, name_flag in absent}) != 1:
         return None

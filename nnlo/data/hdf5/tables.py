@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import posixpath
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 
 import h5py
 import numpy as np
@@ -28,18 +29,9 @@ from nnlo.errors import DataError
 
 
 def open_table(file: str, node: h5py.HLObject, samples_last: bool) -> Mapping[str, StoredArray]:
-    """The columns of a table.
+    """The columns of a table by name; empty if `node` is no table.
 
-    Args:
-        file: The name of its file, for messages.
-        node: A dataset or a group.
-        samples_last: Whether the samples are on the last axis of a dataset.
-
-    Returns:
-        The columns by name; empty if `node` is no table.
-
-    Raises:
-        DataError: For a pandas store whose columns cannot be named without unpickling.
+    Raises DataError for a pandas store whose columns cannot be named without unpickling.
     """
     if is_data_frame(node):
         return _open_data_frame(file, node)
@@ -82,22 +74,22 @@ def block_columns(dataset: h5py.Dataset) -> list[str]:
     return [item.decode(encoding, "replace") if isinstance(item, bytes) else str(item) for item in items]
 
 
+@dataclass(eq=False)
 class _GroupColumns(Mapping[str, StoredArray]):
     """The members of a group; only those that are picked are opened."""
 
-    def __init__(self, file: str, group: h5py.Group, samples_last: bool) -> None:
-        self._file = file
-        self._group = group
-        self._samples_last = samples_last
+    file: str
+    group: h5py.Group
+    samples_last: bool
 
     def __getitem__(self, name: str) -> StoredArray:
-        member = open_member(self._file, self._group, name) if name in self._group else None
+        member = open_member(self.file, self.group, name) if name in self.group else None
         if not isinstance(member, h5py.Dataset) or not member.shape:
             raise KeyError(name)
-        return StoredArray.of(member, self._samples_last)
+        return StoredArray.of(member, self.samples_last)
 
     def __iter__(self) -> Iterator[str]:
-        return (name for name in list_names(self._group) if getattr(find_member(self._group, name), "shape", None))
+        return (name for name in list_names(self.group) if getattr(find_member(self.group, name), "shape", None))
 
     def __len__(self) -> int:
         return sum(1 for _ in self)

@@ -98,17 +98,13 @@ def _has_values(dataset: h5py.Dataset) -> bool:
 
 def _list_positions(dataset: h5py.Dataset) -> Indices:
     """A row for each chunk that has been written, with its position in the grid of chunks; sorted by the first axis."""
-    positions: Indices = np.array(_list_chunks(dataset), np.int64).reshape(-1, dataset.ndim) // dataset.chunks
-    return positions[positions[:, 0].argsort()]
-
-
-def _list_chunks(dataset: h5py.Dataset) -> list[Point]:
-    """The first point of each chunk that has been written."""
-    if not hasattr(dataset.id, "chunk_iter"):  # before HDF5 1.12.3
-        return [dataset.id.get_chunk_info(number).chunk_offset for number in range(dataset.id.get_num_chunks())]
     offsets: list[Point] = []
-    dataset.id.chunk_iter(lambda info: offsets.append(info.chunk_offset))
-    return offsets
+    if hasattr(dataset.id, "chunk_iter"):
+        dataset.id.chunk_iter(lambda info: offsets.append(info.chunk_offset))
+    else:  # before HDF5 1.12.3
+        offsets = [dataset.id.get_chunk_info(number).chunk_offset for number in range(dataset.id.get_num_chunks())]
+    positions: Indices = np.array(offsets, np.int64).reshape(-1, dataset.ndim) // dataset.chunks
+    return positions[positions[:, 0].argsort()]
 
 
 def find_unwritten(dataset: h5py.Dataset) -> Point | None:

@@ -42,11 +42,8 @@ class AlignedShuffle(WindowShuffle):
 
     Args:
         edges: The first sample of each stretch, in ascending order, and at the end the number of samples.
-        batch: The number of samples in a batch.
         buffer: The most samples in a window. A longer stretch is cut.
-        seed: Determines the order.
         streams: The number of windows that are in use side by side; at most `batch`.
-        drop_last: Whether to drop the last incomplete batch.
     """
 
     def __init__(

@@ -46,19 +46,9 @@ def label_values(labels: Arrays, classifies: bool) -> NDArray[Any]:
 def read_label_groups(
     data: Data, index: SampleIndex, groups: Sequence[Sequence[Span]], classifies: bool
 ) -> list[NDArray[Any]]:
-    """Read the labels of several groups of samples, in one pass over the files.
+    """The `label_values` of each group, which is spans of samples' numbers, in one pass over the files.
 
-    Args:
-        data: Reads the files.
-        index: Numbers the samples.
-        groups: For each group, the spans of its samples' numbers.
-        classifies: As for `label_values`.
-
-    Returns:
-        The `label_values` of each group, or of a random sample of a large one, which is always the same.
-
-    Raises:
-        DataError, OSError: If a file cannot be read.
+    Of a large group it takes a random sample, which is always the same. Raises DataError or OSError.
     """
     spans = sorted((span, number) for number, group in enumerate(groups) for span in group)
     parts = ((part, number) for span, number in spans for part in index.parts(*span))
@@ -81,10 +71,9 @@ def read_label_groups(
 
 
 def label_skew(groups: Sequence[NDArray[Any]], classifies: bool) -> float:
-    """Pearson's chi-squared per sample between group and class, less what chance can explain.
+    """Pearson's chi-squared per sample between group and class, less what chance can explain. No group is empty.
 
     Args:
-        groups: The `label_values` of each group; none is empty.
         classifies: Whether the values are classes. If not, their quantiles are taken for classes.
 
     Returns:
@@ -107,10 +96,6 @@ class LabelSample:
     """Keeps some labels of each file that is loaded whole when its samples are counted, to judge the mixing by them.
 
     It keeps the `label_values` of some random rows. The rows follow from a file's number of samples.
-
-    Args:
-        files: The number of files in the list.
-        classifies: As for `label_values`.
 
     Attributes:
         by_file: The number of samples in each file, and the values. It can be sent as JSON.

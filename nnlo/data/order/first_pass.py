@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 import numpy as np
@@ -40,7 +40,6 @@ class CountWatcher:
         name: The name of the generator's class.
         said: What `count_data` returned.
         leftovers: The most samples that dropping or filling the last batch of each file explains.
-        epochs: The epochs of the training.
         alternative: Another number of samples with which the counts of all workers would add up, if there is one.
     """
 
@@ -71,6 +70,7 @@ class CountWatcher:
         return error > max(self.leftovers, _SMALL_ERROR * expected) or error * self.epochs >= expected / 2
 
 
+@dataclass(eq=False)
 class EndlessWatcher:
     """Says why a long validation goes on. With a `count_data`, the set-up has not waited for the end of any pass.
 
@@ -82,27 +82,26 @@ class EndlessWatcher:
         verbose: Whether to say it also if the log has only warnings.
     """
 
-    def __init__(self, name: str, epoch_samples: int, verbose: bool) -> None:
-        self._name = name
-        self._verbose = verbose
-        self._most_samples = _ENDLESS_EPOCHS * epoch_samples
-        self._samples = 0
-        self._deadline = math.inf
-        self._is_watching = True
+    name: str
+    epoch_samples: int
+    verbose: bool
+    _samples = 0
+    _deadline = math.inf
+    _is_watching = True
 
     def observe(self, x: Any, y: Any) -> None:
         if not self._is_watching:
             return
         self._samples += count_batch(x, y)
-        if self._samples > self._most_samples:
+        if self._samples > _ENDLESS_EPOCHS * self.epoch_samples:
             self._deadline = min(self._deadline, time.monotonic() + _ENDLESS_SECONDS)
         if time.monotonic() >= self._deadline:
             self._is_watching = False
             text = (
-                f"generate_data() of {self._name} has yielded {self._samples} samples for one validation, which lasts "
+                f"generate_data() of {self.name} has yielded {self._samples} samples for one validation, which lasts "
                 "until it returns: if it loops for ever, let it return after one pass"
             )
-            announce(text, self._verbose)
+            announce(text, self.verbose)
 
     def finish(self) -> None:
         self._is_watching = False
@@ -133,6 +132,7 @@ def _has_further_classes(y: Any) -> bool:
     return any(len(set(list_classes(None, labels))) > 1 for labels in further)
 
 
+@dataclass(eq=False)
 class ClassWatcher:
     """Warns if a worker's share of the files has only one class, whereas another worker has plenty of others.
 
@@ -142,12 +142,11 @@ class ClassWatcher:
         splitting_advice: How the user turns on split batches.
     """
 
-    def __init__(self, name: str, first_batches: Sequence[Sequence[int]], splitting_advice: str) -> None:
-        self._splitting_advice = splitting_advice
-        self._name = name
-        self._first_batches = first_batches
-        self._classes: set[int] = set()
-        self._is_watching = True
+    name: str
+    first_batches: Sequence[Sequence[int]]
+    splitting_advice: str
+    _classes: set[int] = field(default_factory=set)
+    _is_watching = True
 
     def observe(self, x: Any, y: Any) -> None:
         if self._is_watching and count_batch(x, y):
@@ -159,12 +158,12 @@ class ClassWatcher:
         if not (self._is_watching and self._classes):
             return
         (own,) = self._classes
-        if any(sum(label != own for label in batch) > _COMMON_SHARE * len(batch) for batch in self._first_batches):
+        if any(sum(label != own for label in batch) > _COMMON_SHARE * len(batch) for batch in self.first_batches):
             LOG.warning(
                 "with its share of the files, generate_data() of %s gives worker 1 only class %d, which harms "
                 "training: %s, so that each worker reads all files, or override load_data() instead, so that nnlo "
                 "mixes them",
-                self._name,
+                self.name,
                 own,
-                self._splitting_advice,
+                self.splitting_advice,
             )

@@ -52,7 +52,6 @@ class WindowSlice:
     """The samples of one window that belong to a batch: `order[start:stop]`.
 
     Attributes:
-        window: The number of the window.
         order: The rows of the window, in the order in which they are used.
     """
 
@@ -264,12 +263,9 @@ class StratifiedShuffle(WindowShuffle):
 
     Args:
         edges: The first sample of each stretch, in ascending order, and at the end the number of samples.
-        batch: The number of samples in a batch.
         buffer: The most samples in a window.
-        seed: Determines the order.
         redraws: Whether other stretches meet in each epoch; windows are then numbered on through the epochs. Without
             it, windows that stay in memory need not be read again.
-        drop_last: Whether to drop the last incomplete batch.
     """
 
     def __init__(
@@ -403,10 +399,8 @@ def stretch_edges(
     A stretch is a run of consecutive samples that is read in one piece. No stretch spans two files.
 
     Args:
-        index: The samples to cut.
         chunk_rows: For each file, the number of rows that can only be read together; 0 for all of its rows.
         order: Gives the size and the number of the windows.
-        level: How finely to cut.
 
     Returns:
         The number of each stretch's first sample, in ascending order, and at the end the number of samples.

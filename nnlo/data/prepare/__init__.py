@@ -93,7 +93,15 @@ def prepare(
                 f"{flag_of(setting)} {value}: {name} is in {folder} already: give --overwrite, or --dest"
             )
     if is_kept:
-        return _check_piece_counts(_describe_data_set(name, folder), train_pieces, test_pieces)
+        existing = _describe_data_set(name, folder)
+        for flag, requested, pieces in zip(
+            ("train", "test"), (train_pieces, test_pieces), existing.pieces, strict=True
+        ):
+            if requested not in (None, pieces):
+                raise OptionsError(
+                    f"--{flag}-pieces {requested}: {name} is there in {pieces}: --overwrite cuts it again"
+                )
+        return existing
     split = preparer.load(None if source is None else expand_user(source), **settings)
     counts = zip((train_pieces, test_pieces), preparer.pieces, strict=True)
     train, test = (default if count is None else count for count, default in counts)
@@ -110,16 +118,6 @@ def prepare_for_run(name: str) -> Prepared:
         if spare is None:
             raise
     return prepare(name, spare)
-
-
-def _check_piece_counts(existing: Prepared, train_pieces: int | None, test_pieces: int | None) -> Prepared:
-    """The existing set, if it has the numbers of files that are asked for. Raises OptionsError otherwise."""
-    for flag, requested, pieces in zip(("train", "test"), (train_pieces, test_pieces), existing.pieces, strict=True):
-        if requested not in (None, pieces):
-            raise OptionsError(
-                f"--{flag}-pieces {requested}: {existing.name} is there in {pieces}: --overwrite cuts it again"
-            )
-    return existing
 
 
 def _describe_data_set(name: str, folder: Path, samples: tuple[int, int] | None = None) -> Prepared:

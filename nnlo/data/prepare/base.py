@@ -40,9 +40,6 @@ class Prepared:
     """A data set on disk.
 
     Attributes:
-        name: Its name.
-        train_list: The list of its training files.
-        test_list: The list of its test files.
         pieces: The numbers of training and test files.
         samples: The numbers of training and test samples; None if the data set existed already.
     """

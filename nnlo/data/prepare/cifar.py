@@ -35,7 +35,6 @@ class Cifar:
     """CIFAR-10 or CIFAR-100.
 
     Attributes:
-        classes: 10 or 100.
         archives: The names of the archives: that of the binary version, then that of the pickles.
         folders: The folders in them.
         files: The binary files; the last one has the test samples.
@@ -67,8 +66,17 @@ class Cifar:
         """
         if source is not None:
             return self._read_source(source)
+        pooch = import_pooch(str(self), "its archive")
         with tempfile.TemporaryDirectory(prefix=f"nnlo-cifar{self.classes}-") as folder:
-            return self._read_source(self._download(Path(folder)))
+            try:
+                path = pooch.retrieve(
+                    self.url, f"md5:{self.md5}", self.archives[0], Path(folder), progressbar=sys.stderr.isatty()
+                )
+            except (OSError, ValueError) as error:
+                raise DataError(
+                    f"cannot fetch {self.url} ({type(error).__name__}): download it yourself and use --source"
+                ) from None
+            return self._read_source(Path(path))
 
     def _read_source(self, source: Path) -> Split:
         """The samples in an archive, or in a folder."""
@@ -116,12 +124,12 @@ class Cifar:
 
     def _read_file(self, file: IO[bytes], size: int, name: str) -> Images:
         """The images in one file of `size` bytes. Raises DataError, naming `name`, if it is not of this data set."""
-        rows, labels = self._read_records(file, size, name) if name.endswith(".bin") else self._read_pickle(file, name)
+        if name.endswith(".bin"):
+            rows, labels = self._read_records(file, size, name)
+        else:
+            entries = read_pickled_arrays(file, name)
+            rows, labels = entries.get("data"), entries.get(self.labels_key)
         return Images(*unpack_planes(rows, labels, SIDE, range(self.classes), name), self.classes)
-
-    def _read_pickle(self, file: IO[bytes], name: str) -> tuple[object, object]:
-        entries = read_pickled_arrays(file, name)
-        return entries.get("data"), entries.get(self.labels_key)
 
     def _read_records(self, file: IO[bytes], size: int, name: str) -> tuple[object, object]:
         advice = f"download {self.archives[0]} again"
@@ -134,19 +142,6 @@ class Cifar:
         if labels.max() >= self.classes:
             raise DataError(f"{name}: class {labels.max()} where {self} has 0 to {self.classes - 1}: {advice}")
         return records[:, self.label_bytes :], labels
-
-    def _download(self, folder: Path) -> Path:
-        """Download the archive into `folder`. Raises OptionsError without pooch, DataError if the download fails."""
-        pooch = import_pooch(str(self), "its archive")
-        try:
-            path = pooch.retrieve(
-                self.url, f"md5:{self.md5}", self.archives[0], folder, progressbar=sys.stderr.isatty()
-            )
-        except (OSError, ValueError) as error:
-            raise DataError(
-                f"cannot fetch {self.url} ({type(error).__name__}): download it yourself and use --source"
-            ) from None
-        return Path(path)
 
 
 def _find_version(folder: Path, name: str) -> Path | None:
@@ -185,10 +180,7 @@ def unpack_planes(rows: Any, labels: Any, side: int, classes: range, name: str) 
 
     Args:
         rows: The images, uint8 (N, 3 * side * side).
-        labels: A list or an array of their classes.
-        side: The width and the height of an image.
         classes: The numbers by which the file knows its classes.
-        name: What messages call the file.
 
     Raises:
         DataError: If the images or the labels have another form.

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch.nn import functional
 
 from nnlo.data.prepare.writer import Images, Split
@@ -30,15 +28,10 @@ def load(source: Path | None = None) -> Split:
 
     bunch = load_digits()
     order = np.random.default_rng(SEED).permutation(len(bunch.target))
-    pixels = _enlarge(bunch.images)[order]
+    # From (N, 8, 8) in 0..16 to float32 (N, 28, 28, 1) in 0..1: 20x20 with an empty margin, as in MNIST.
+    small = torch.from_numpy(bunch.images / 16).float().unsqueeze(1)
+    smooth = functional.interpolate(small, size=(SIDE, SIDE), mode="bicubic", align_corners=False).clamp(0, 1)
+    pixels = functional.pad(smooth, (MARGIN,) * 4).squeeze(1).unsqueeze(-1).numpy()[order]
     labels = bunch.target[order]
     parts = slice(None, -TEST_SAMPLES), slice(-TEST_SAMPLES, None)
     return Split(*(Images(pixels[part], labels[part], classes=10) for part in parts))
-
-
-def _enlarge(images: NDArray[Any]) -> NDArray[np.float32]:
-    """Images (N, 8, 8) in 0..16 as float32 (N, 28, 28, 1) in 0..1: 20x20 with an empty margin, as in MNIST."""
-    small = torch.from_numpy(images / 16).float().unsqueeze(1)
-    smooth = functional.interpolate(small, size=(SIDE, SIDE), mode="bicubic", align_corners=False).clamp(0, 1)
-    framed: NDArray[np.float32] = functional.pad(smooth, (MARGIN,) * 4).squeeze(1).unsqueeze(-1).numpy()
-    return framed

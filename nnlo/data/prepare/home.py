@@ -69,9 +69,8 @@ def prepared(name: str, folder: Path | None = None) -> tuple[Path, Path] | None:
     `folder` defaults to `data_home()`.
     """
     lists = list_paths(name, data_home() if folder is None else folder)
-    return lists if all(_is_complete(path) for path in lists) else None
-
-
-def _is_complete(path: Path) -> bool:
-    pieces = listed_files(path) if os.path.isfile(path) else []  # Path.is_file raises in a closed folder
-    return bool(pieces) and all(piece.is_file() for piece in pieces)
+    for path in lists:
+        pieces = listed_files(path) if os.path.isfile(path) else []  # Path.is_file raises in a closed folder
+        if not (pieces and all(piece.is_file() for piece in pieces)):
+            return None
+    return lists

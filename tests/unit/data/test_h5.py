@@ -79,7 +79,7 @@ def test_adaptors(file):
     x, y = data.read_rows(file, 0, 2)
     assert x.tolist() == [[1, 2], [3, 4]] and y.tolist() == np.eye(6)[:2].tolist()
     into = np.zeros((2, 2)), np.zeros((2, 6))
-    data.fill_rows(file, 0, 2, *into)
+    data.fill_spans(file, [(0, 2)], *into)
     assert into[0].tolist() == x.tolist() and into[1].tolist() == y.tolist()
     words = H5Data(2, ("words", lambda a: np.array([ord(one) for one in a])))
     assert words.count_file(file) == 6 and words.read_rows(file, 1, 3)[0].tolist() == [98, 99]
@@ -98,7 +98,7 @@ def test_what_an_adaptor_raises_is_its_own(file):
     with pytest.raises(FileNotFoundError):
         data.read_rows(file, 0, 4)
     with pytest.raises(FileNotFoundError):
-        data.fill_rows(file, 0, 2, np.zeros((2, 2, 2)), np.zeros(2))
+        data.fill_spans(file, [(0, 2)], np.zeros((2, 2, 2)), np.zeros(2))
 
 
 @pytest.mark.parametrize("dtype", ["<f4", ">f4", "<f8", ">f8", "u1", ">u2", "<i8", ">i4", "?", "f2"])
@@ -108,7 +108,7 @@ def test_rows_straight_into_memory(tmp_path, dtype):
         handle.create_dataset("features", data=values, chunks=(3, 4), compression="gzip")
         handle["labels"] = np.arange(10)
     target, labels = np.full((3, 4), 9, values.dtype.newbyteorder("=")), np.zeros(3, np.int64)
-    H5Data(1).fill_rows(path, 4, 7, target, labels)
+    H5Data(1).fill_spans(path, [(4, 7)], target, labels)
     assert target.tolist() == values[4:7].tolist() and labels.tolist() == [4, 5, 6]
 
 
@@ -119,16 +119,16 @@ def test_doubles_are_rounded_as_numpy_rounds(tmp_path):
     path, target = str(tmp_path / "x.h5"), np.empty(len(values), np.float32)
     with h5py.File(path, "w") as handle:
         handle["features"], handle["labels"] = values, values
-    H5Data(1).fill_rows(path, 0, len(values), target, np.empty(len(values)))
+    H5Data(1).fill_spans(path, [(0, len(values))], target, np.empty(len(values)))
     with np.errstate(over="ignore", under="ignore"):
         assert target.tobytes() == values.astype(np.float32).tobytes()
 
 
 def test_other_shapes_than_the_memory(file):
     with pytest.raises(DataError, match=r"one\.h5: samples of form float \(2, 2\), where other files have float \(3\)"):
-        H5Data(1).fill_rows(file, 0, 2, np.empty((2, 3)), np.empty(2))
+        H5Data(1).fill_spans(file, [(0, 2)], np.empty((2, 3)), np.empty(2))
     with pytest.raises(DataError, match=r"where other files have float \(2, 2\), float \(2, 2\)"):
-        H5Data(1).fill_rows(file, 0, 2, [np.empty((2, 2, 2))] * 2, np.empty(2))
+        H5Data(1).fill_spans(file, [(0, 2)], [np.empty((2, 2, 2))] * 2, np.empty(2))
 
 
 def test_missing_dataset_lists_those_there(file):
@@ -214,7 +214,7 @@ def test_damaged_samples(tmp_path):
     with pytest.raises(DataError, match=r"x\.h5: cannot be read: "):
         H5Data(1).read_rows(str(path), 0, 2)
     with pytest.raises(DataError, match=r"x\.h5: cannot be read: "):
-        H5Data(1).fill_rows(str(path), 0, 2, np.empty((2, 9)), np.empty(2))
+        H5Data(1).fill_spans(str(path), [(0, 2)], np.empty((2, 9)), np.empty(2))
 
 
 def open_descriptors(folder):
@@ -389,7 +389,7 @@ def test_load_data_of_a_subclass_is_what_counts(file):
     wanted = plain.read_rows(file, 1, 3)[0] * 2
     assert data.read_rows(file, 1, 3)[0].tolist() == wanted.tolist()
     into = np.empty((2, 2, 2))
-    data.fill_rows(file, 1, 3, into, np.empty(2))
+    data.fill_spans(file, [(1, 3)], into, np.empty(2))
     assert into.tolist() == wanted.tolist()
 
 

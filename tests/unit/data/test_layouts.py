@@ -63,7 +63,7 @@ def test_a_chunk_is_unpacked_once_for_neighbours(tmp_path, monkeypatch):
     with open(path, "r+b") as file:
         file.write(content)
     target = np.zeros((5, 2))
-    data.fill_rows(str(path), 5, 10, target, np.zeros(5))
+    data.fill_spans(str(path), [(5, 10)], target, np.zeros(5))
     assert target.tolist() == x[5:10].tolist()
     data.drop_handles()
     with pytest.raises(DataError, match="cannot be read"):
