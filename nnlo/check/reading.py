@@ -86,7 +86,7 @@ class PartWatcher(ReadingWatcher):
 def _can_cut(batch: Any, samples: int) -> bool:
     """Return whether `collate_whole` could cut a collated batch of so many samples."""
     try:
-        return has_rows(batch, samples, BatchLayout(warns=False))
+        return has_rows(batch, samples, BatchLayout())
     except Exception:  # the script's own class, or a sparse tensor, may fail to be copied or sliced
         return False
 

@@ -36,7 +36,7 @@ class DrawnBatches:
         splitter = self._fetcher.splitter or refuse(NO_SPLIT)
         if self._driver.worker.world_size > 1:
             batch = self._broadcast_batch(batch)
-        layout = self._layouts.setdefault(describe_batch(batch), BatchLayout(warns=not self._driver.worker.rank))
+        layout = self._layouts.setdefault(describe_batch(batch), BatchLayout())
         take = self._take_for_training if torch.is_grad_enabled() else self._take_for_evaluation
         part, rows = take(splitter, layout, batch, count_rows(batch, layout))
         self._fetcher.note_drawn_part(part, rows.stop - rows.start)

@@ -87,10 +87,9 @@ class CutBatch(NamedTuple):
 class BatchCutter:
     """Cuts each batch by what it is now, into micro-batches of at most `most` samples of each loader."""
 
-    def __init__(self, iterators: Iterators, most: int, warns: bool, warn: Callable[[str], None]) -> None:
+    def __init__(self, iterators: Iterators, most: int, warn: Callable[[str], None]) -> None:
         self._iterators = iterators
         self._most = most
-        self._warns = warns
         self._warn = warn
         self._layouts: dict[object, BatchLayout] = {}
         self._held: list[FetchedBatch] = []
@@ -158,7 +157,7 @@ class BatchCutter:
         return not rows % samples and all(_locate(array) in fetched for array in list_arrays(value) if array.ndim)
 
     def _choose_layout(self, value: Any) -> BatchLayout:
-        return self._layouts.setdefault(describe_batch(value), BatchLayout(_WAY, self._stacks, self._warns))
+        return self._layouts.setdefault(describe_batch(value), BatchLayout(_WAY, self._stacks))
 
     def _take(self, piece: _Piece, cut: list[slice]) -> list[tuple[Any, slice]]:
         """The micro-batches of a piece, each with its samples' rows."""
@@ -213,7 +212,7 @@ def _keeps_values(batch: Any, fetched: FetchedBatch) -> bool:
 
 
 def _has_rows(value: Any, samples: int) -> bool:
-    return fits(value, samples) and has_rows(value, samples, BatchLayout(stacks=True, warns=False))
+    return fits(value, samples) and has_rows(value, samples, BatchLayout(stacks=True))
 
 
 def _locate(array: Any) -> tuple[int, int] | None:

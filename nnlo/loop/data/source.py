@@ -129,7 +129,7 @@ class LoaderSource:
         self.awaits_loss = False  # whether a batch has been fetched for training since the last loss
         way = f"state the true batch size (--batch), or {UNPREPARED}" if loader.batch_sampler is None else UNPREPARED
         self.stacks = is_plain(loader) and loader.collate_fn is default_collate
-        self._layout = BatchLayout(way, self.stacks, warns=not options.worker.rank)
+        self._layout = BatchLayout(way, self.stacks)
         self.options = options
         self.passes = 0
         self.joins = 0

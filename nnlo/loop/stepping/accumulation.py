@@ -91,7 +91,7 @@ class Accumulator:
         self._most: int = collectives.options.get("micro_batch") or 0
         self._is_fixed: bool = collectives.options.get("fixed_micro_batches", False)
         worker = collectives.driver.worker
-        self._cutter = BatchCutter(self._iterators, self._most, not worker.rank, collectives.progress.warnings.warn)
+        self._cutter = BatchCutter(self._iterators, self._most, collectives.progress.warnings.warn)
         warns = worker.rank == (worker.world_size - 1 if self._is_fixed else 0)  # the one with the most micro-batches
         names = list_buffer_names if objects.distributed.is_sharded else None  # FSDP itself writes to its parameters
         self._state = ModelState(lambda: objects.modules, names, self._warn if warns else None)

@@ -547,7 +547,7 @@ def _require_rows(job: JobPlan, data: Data, sample: ProbeBatch) -> None:
     """Raise OptionsError if a generator's batch exceeds `--micro-batch`, and cannot be sliced by sample."""
     size = job.config.ranks.micro_batch
     samples = count_batch(sample.x, sample.y)
-    layout = BatchLayout(stacks=data.stacks_samples, warns=False)
+    layout = BatchLayout(stacks=data.stacks_samples)
     if size and samples > size and not has_rows(join_sides(sample.x, sample.y), samples, layout):
         raise OptionsError(
             "--micro-batch cannot cut batches that come ready-made unless each array has a row for each sample: let "

@@ -197,7 +197,7 @@ class TrialSamples:
     def _make_layout(self) -> BatchLayout:
         data = self._job.data
         is_of_user = data.makes_batches or isinstance(data, DatasetData)
-        return BatchLayout(stacks=data.stacks_samples or not is_of_user, warns=False)
+        return BatchLayout(stacks=data.stacks_samples or not is_of_user)
 
     def _choose_cut(self, size: int) -> int:
         """Return the size of the first part. It has no divisor in common with `size`, so that no pattern fits both."""
