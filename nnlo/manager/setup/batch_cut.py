@@ -54,10 +54,7 @@ async def prepare_shares(transport: Transport, job: JobPlan, context: RankContex
 
 
 def _check_share_count(job: JobPlan, is_resumed: bool) -> None:
-    """Raise OptionsError unless `--batch-shares` has one share per worker.
-
-    A resumed run only gets a warning, since it may have lost hosts.
-    """
+    """Raise OptionsError unless there is a share for each worker. A resumed run, which may have lost hosts, warns."""
     count = len(job.config.ranks.fixed_shares)
     if count == job.topology.workers:
         return

@@ -98,15 +98,8 @@ async def plan_generator(
 ) -> TrainingDataPlan:
     """Return the plan by which each worker runs the user's batch generator, after counting an epoch's samples.
 
-    Args:
-        transport: All ranks of the job.
-        job: The job, with its files.
-        data: This rank's copy of the generator's object.
-        unsharded: A copy that reads all files.
-        checks_balance: Whether to warn of a worker whose files have only one class.
-
-    Raises:
-        DataError, OptionsError: On every rank.
+    `data` is this rank's copy of the generator's object, and `unsharded` a copy that reads all files. With
+    `checks_balance`, a worker whose files have only one class gets a warning. Raises NnloError on every rank.
     """
     if job.splits_batches:
         return await _plan_split_generator(transport, job, unsharded, data.worker)
@@ -159,17 +152,15 @@ async def plan_generator(
         replay_check=replay_check,
         watchers=watchers,
     )
-    pools = (UNBOUNDED,) * len(counts)
-    batches = -(-samples // max(sizes))
     plan = TrainingDataPlan(
         samples,
-        pools,
+        (UNBOUNDED,) * len(counts),
         1,
         probe.sample,
         make_loader,
         measured,
         locator=locator,
-        generated_batches=batches,
+        generated_batches=-(-samples // max(sizes)),
         generated_size=max(sizes),
         is_replicated=in_turn[0],
         digest_order=digests.get,
@@ -200,8 +191,7 @@ async def _plan_split_generator(transport: Transport, job: JobPlan, data: Data, 
     by_rank = await all_gather_object(transport, [probe.samples, probe.order, probe.needs_stream, probe.whole_reason])
     first, *others = (by_rank[lead] for lead in job.topology.leads)
     if any(other != first for other in others):
-        fault = f"{_OTHER_BATCHES}, as with an unseeded generator"
-        await _reject_own_shards(transport, job, fault)
+        await _reject_own_shards(transport, job, f"{_OTHER_BATCHES}, as with an unseeded generator")
     samples, _, needs_stream, whole_reason = first
     await _require_samples(transport, data, samples)
     workers = job.topology.workers
@@ -211,8 +201,6 @@ async def _plan_split_generator(transport: Transport, job: JobPlan, data: Data, 
     turn = (worker, workers) if is_worker else (0, 1)
     loader = GeneratorLoader if is_worker else choose_evaluation_loader(data, seed)
     measured = BatchRange(partial(loader, copy_with_own_list(data), turn=turn, epoch_seed=epoch_seed))
-    alone = BatchLocator(0, 1, batches)
-    watchers = watch_count(transport, job, data, probe.sample, [samples])
     replay_check = ReplayCheck()
     if probe.layout:
         probe.layout.warns = worker == 0  # the probe's copy of the data takes every worker for the first
@@ -226,14 +214,13 @@ async def _plan_split_generator(transport: Transport, job: JobPlan, data: Data, 
         data,
         epoch_seed=epoch_seed,
         keeps_reading_thread=probe.in_turn and not probe.draws,
-        locator=alone,
+        locator=BatchLocator(0, 1, batches),
         starts=starts,
         replay_check=replay_check,
-        watchers=watchers,
+        watchers=watch_count(transport, job, data, probe.sample, [samples]),
         digests=digests if workers > 1 else None,
     )
     make_loader: LoaderFactory = partial(RowsLoader, make_whole, probe.layout) if is_cut_by_rows else make_whole
-    locator = BatchLocator(worker, workers, batches)
     return TrainingDataPlan(
         samples,
         (UNBOUNDED,),
@@ -241,7 +228,7 @@ async def _plan_split_generator(transport: Transport, job: JobPlan, data: Data, 
         probe.part or probe.sample,
         make_loader,
         measured,
-        locator=locator,
+        locator=BatchLocator(worker, workers, batches),
         whole_reason=whole_reason,
         first_batch=probe.sample if probe.layout else None,
         first_samples=() if is_cut_by_rows else probe.first_samples,
@@ -510,15 +497,6 @@ def _count_epoch(data: Data, probe: _GeneratorProbe, count: Callable[[Any, Any],
     probe.order = digest.value
 
 
-def _digest_restarts(data: Data, order: int | None) -> int:
-    """Add the first batches of further passes to `order`: workers with unseeded orders may begin with the same file."""
-    digest = OrderDigest()
-    for _ in range(_RESTARTS):
-        if sample := read_first_batch(data):
-            digest.update(sample.x, sample.y)
-    return (order or 0) ^ digest.value
-
-
 def _find_full_batch(job: JobPlan, data: Data, probe: _GeneratorProbe) -> BatchLayout:
     """Return the layout of the first batch of full size, which becomes `probe.sample`, if an early batch has that size.
 
@@ -608,7 +586,11 @@ def _inspect_generator(job: JobPlan, data: Data, probe: _GeneratorProbe) -> None
     if job.splits_batches and probe.sample:
         _plan_parts(job, data, probe)
         if job.config.splits_by_mode and has_own_count(data) and data.reads_files and len(job.train_files) > 1:
-            probe.order = _digest_restarts(data, probe.order)
+            digest = OrderDigest()
+            for _ in range(_RESTARTS):  # workers with unseeded orders may begin with the same file
+                if sample := read_first_batch(data):
+                    digest.update(sample.x, sample.y)
+            probe.order = (probe.order or 0) ^ digest.value
         return
     if probe.sample:
         _require_rows(job, data, probe.sample)

@@ -34,8 +34,6 @@ class TrainerStandIn:
     only validates or runs callbacks has the number 0, like the first worker.
 
     Args:
-        module: The Lightning module.
-        rank: This rank.
         hosts: The host of each rank that trains.
         stage: What the module is used for while it is in eval mode.
 

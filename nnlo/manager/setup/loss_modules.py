@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 
@@ -30,14 +29,10 @@ from nnlo.training.plan.job_plan import JobPlan
 def borrow_loss_modules(
     transport: Transport, job: JobPlan, module: nn.Module, loan: ExitStack, turn: LossTurn | None = None
 ) -> Loss:
-    """Link the loss modules to a rank's model until `loan` is closed; returns the loss that has them.
+    """Link the loss modules to a rank's model; returns the loss that has them.
 
-    Args:
-        transport: All ranks of the job.
-        job: The job.
-        module: The rank's model.
-        loan: Gives the modules back, with their new values, on the devices that they came from.
-        turn: For a virtual rank beside rank 0, the turn within which it runs. Such a rank gets state of its own.
+    Closing `loan` gives them back, with their new values, on the devices that they came from. A virtual rank beside
+    rank 0, which runs within a `turn`, gets state of its own.
     """
     if transport.shares_process and transport.rank > 0:  # it has the model and the loss of rank 0
         return job.loss
@@ -45,7 +40,9 @@ def borrow_loss_modules(
     loss = job.loss
     modules = given = find_loss_modules(loss, models)
     if turn and given.roots:
-        loss = _copy_loss(loss, models)
+        shared = [loss.step, *(part for model in models for part in (*model.modules(), *model.parameters()))]
+        with suppress(Exception):  # such as an object with an open file, with which the ranks then take turns
+            loss = deep_copy(loss, {id(part): part for part in shared})
         modules = replace(find_loss_modules(loss, models), turn=turn)
         for owner in modules.owners.values():
             if any(owner is other for other in given.owners.values()):
@@ -53,13 +50,6 @@ def borrow_loss_modules(
     loan.enter_context(link_loss_modules(module, modules))
     for root in modules.roots.values():
         loan.callback(BorrowedModel(root).give_back)
-    return loss
-
-
-def _copy_loss(loss: Loss, models: Sequence[nn.Module]) -> Loss:
-    shared = [loss.step, *(part for model in models for part in (*model.modules(), *model.parameters()))]
-    with suppress(Exception):  # such as an object with an open file, with which the ranks then take turns
-        return deep_copy(loss, {id(part): part for part in shared})
     return loss
 
 

@@ -29,8 +29,6 @@ from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from torch import nn
-
 from nnlo.adapter import adapter_of
 from nnlo.combinations import AVERAGING, SUMMED_LOSS
 from nnlo.comm.agreement import all_gather_object, run_and_gather, run_on_all
@@ -54,7 +52,6 @@ from nnlo.model.batch_step import BatchStep, BatchWeight
 from nnlo.model.global_batch.gathered_loss import Division, LossRule
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.inspect.state import SavedState
-from nnlo.model.losses import Loss
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.scores.pairing import Pairing
 from nnlo.model.sync_norm import list_norms
@@ -112,15 +109,8 @@ async def choose_loss_rule(
 ) -> JobPlan:
     """Decide which samples the loss sees, and whether batches have to be collated or computed whole.
 
-    Every rank must call this. It may run the step on a few samples.
-
-    Args:
-        transport: All ranks of the job.
-        job: The job, with the objective that the ranks have agreed on.
-        layout: The layout that the ranks have agreed on.
-        state: This rank's saved model.
-        data: This rank's training data.
-        facts: What this rank has found of the training step; None if it does not train.
+    Every rank must call this, once the ranks have agreed on the loss and the `layout`. It may run the step on a few
+    samples. `facts` are what this rank has found of the training step; None if it does not train.
 
     Raises:
         OptionsError: On every rank, if the loss cannot get the samples that it needs.
@@ -174,8 +164,11 @@ async def _choose_gathering(
     own = facts and [asdict(facts), asdict(_inspect_loss(job, state, data, facts))]
     gathered = [entry for entry in await all_gather_object(transport, own) if entry]
     steps = [StepFacts(**step) for step, _ in gathered]
-    growth = Observer.growth if Observer.current else 1.0
-    first = [LossFindings(**found).shrink(growth) for _, found in gathered]
+    growth = Observer.growth if Observer.current else 1.0  # by the float64 of `nnlo check`, which must not decide
+    first = [
+        replace(found, input_bytes=found.input_bytes / growth, output_bytes=found.output_bytes / growth)
+        for found in (LossFindings(**fields) for _, fields in gathered)
+    ]
 
     async def decide(**shown: Any) -> _Gathering:
         findings = [replace(found, **shown) for found in first]
@@ -279,8 +272,8 @@ async def _compare_parts(
     verdict = min(
         verdicts, key=lambda one: (list(Relation).index(one.relation), not one.has_unequal_rows, not one.detail)
     )
-    verdict = verdict._replace(chooses_samples=not verdict.is_fault and any(one.chooses_samples for one in verdicts))
     verdict = verdict._replace(
+        chooses_samples=not verdict.is_fault and any(one.chooses_samples for one in verdicts),
         summed_numbers=sorted({name for one in verdicts for name in one.summed_numbers}),
         forms=[form for one in verdicts for form in one.forms],
         variables=sorted({path for one in verdicts for path in one.variables}),
@@ -299,8 +292,9 @@ def run_trial(
     job: JobPlan, state: SavedState, samples: TrialSamples, facts: StepFacts, buffers: list[str] | None
 ) -> PartsVerdict:
     """Compare a batch with its parts on this rank, in full precision if the step allows that."""
+    loss = job.loss if facts.needs_autocast else without_amp(job.loss)
     with without_tf32():
-        return try_parts(job.add(loss=_choose_trial_loss(job, facts)), state, samples, buffers)
+        return try_parts(job.add(loss=loss), state, samples, buffers)
 
 
 def describe_late_fault(job: JobPlan, facts: StepFacts, verdict: PartsVerdict) -> str:
@@ -308,10 +302,6 @@ def describe_late_fault(job: JobPlan, facts: StepFacts, verdict: PartsVerdict) -
     if verdict.may_be_collation and not job.loss_rule.reads_form and verdict.relation is not Relation.RANDOM_COLLATION:
         return "collate_fn or the model has begun to relate the samples of a batch: try --collate-whole"
     return _describe_fault(_Gathering(job, [facts], []), verdict, _name_cure(job, facts, []))
-
-
-def _choose_trial_loss(job: JobPlan, facts: StepFacts) -> Loss:
-    return job.loss if facts.needs_autocast else without_amp(job.loss)
 
 
 def _conclude(
@@ -330,9 +320,8 @@ def _conclude(
         reason = _describe_fault(gathering, verdict, cure) if is_whole else ""
         if is_whole and _accumulates(job):
             reason += "; until then, micro-batches change the result too"
-        job = _divide(
-            gathering, job.division or Division(verdict.relation is Relation.SUM, collates_whole, reason, True)
-        )
+        division = Division(verdict.relation is Relation.SUM, collates_whole, reason, True)
+        job = _divide(gathering, job.division or division)
     has_batch = gathering.sees_batch or job.loss_rule.adds_parts or (bool(job.whole_reason) and not _accumulates(job))
     if gathering.failure_on_part and not (has_batch or _pools_norms(job, state)):
         raise OptionsError(gathering.failure_on_part)
@@ -400,9 +389,8 @@ def _describe_fault(gathering: _Gathering, verdict: PartsVerdict, loss_cure: str
             "together: compute it from nnlo.gather(x), or register it as a buffer if the workers' mean is right"
         )
     if verdict.relation is Relation.BUFFER and is_of_loss(verdict.detail):
-        return (
-            f"the buffer '{verdict.detail}' depends on which samples are computed together: {loss_cure or _IN_FORWARD}"
-        )
+        cure = loss_cure or _IN_FORWARD
+        return f"the buffer '{verdict.detail}' depends on which samples are computed together: {cure}"
     if verdict.relation is Relation.BUFFER:
         return (
             f"the model's buffer '{verdict.detail}' depends on which samples are computed together: {_IN_FORWARD}, or "
@@ -484,11 +472,6 @@ def _can_defer(job: JobPlan, facts: StepFacts) -> bool:
     return not facts.gives_loss or job.loss.step.reduction is not None
 
 
-def _has_own_loss(job: JobPlan, facts: StepFacts) -> bool:
-    """Return whether a torch model computes the loss, without a step of the user's."""
-    return not (_can_defer(job, facts) or job.loss.step.training)
-
-
 def _may_need_batch(job: JobPlan, facts: StepFacts) -> bool:
     """Return whether gathering may be needed: the batch is split, and nnlo computes a loss that is no known mean."""
     is_cut = job.data.is_full_batch or job.batch_parts > 1 or _accumulates(job)
@@ -511,31 +494,18 @@ def _inspect_loss(job: JobPlan, state: SavedState, data: TrainingDataPlan, facts
         return LossFindings(obstacle=doubt, gathers_itself=facts.calls_gather, output_bytes=facts.output_bytes)
     assert data.sample is not None
     batch = data.sample.to_batch(parameter_dtype(module))
+    can_repeat = job.data.is_full_batch and has_sample_rows(batch)
+    if can_repeat:  # two forward passes are safe without BatchNorm and private generators
+        can_repeat = not (list_norms(module, includes_plain=True) or list_generators(list_reachable(job, module)))
     findings = LossFindings(
         is_no_mean=job.loss.reduction in (LossReduction.SUM, LossReduction.SEVERAL_MEANS),
         doubt=doubt,
         gathers_itself=facts.calls_gather and gathers_itself(job, state, data.sample),
         input_bytes=sum(array.nbytes for array in list_arrays([batch.x, batch.y])) / batch.samples,
         output_bytes=facts.output_bytes,
-        can_repeat=job.data.is_full_batch and has_sample_rows(batch) and _can_repeat(job, module),
+        can_repeat=can_repeat,
     )
     return observe_labels(job, module, findings, facts.ignored_label)
-
-
-def _can_repeat(job: JobPlan, module: nn.Module) -> bool:
-    """Return whether two forward passes over micro-batches are safe: without BatchNorm and private generators."""
-    return not (list_norms(module, includes_plain=True) or list_generators(list_reachable(job, module)))
-
-
-def _add_padding(rule: LossRule, facts: StepFacts, findings: Sequence[LossFindings]) -> LossRule:
-    """Return `rule` with the padding for parts of unequal length, unless that would change the loss."""
-    side = next((found.padded_side for found in findings if found.padded_side), "")
-    # The output before a sample's first token is compared with its first label.
-    reads_padded_output = side == "start" and facts.pairing == Pairing.NEXT
-    if not side or reads_padded_output:
-        return rule
-    compared = tuple((output, labels) for output, labels in facts.compared_inputs)
-    return replace(rule, ignored_label=facts.ignored_label, compared_inputs=compared, pads_at_start=side == "start")
 
 
 def _decide(
@@ -562,7 +532,12 @@ def _decide(
         if nbytes >= _COSTLY_BYTES and not wanted:
             summary += f", with {format_size(nbytes)} of outputs: {FOR_MEAN}"
         rule = LossRule(most_bytes, bool(wanted), calls_gather, summary, "batch")
-    rule = _add_padding(rule, steps[0], findings)
+    side = next((found.padded_side for found in findings if found.padded_side), "")
+    # Parts of unequal length are padded, unless the output before a sample's first token meets its first label.
+    if side and not (side == "start" and steps[0].pairing == Pairing.NEXT):
+        compared = tuple((output, labels) for output, labels in steps[0].compared_inputs)
+        rule = replace(rule, ignored_label=steps[0].ignored_label, compared_inputs=compared)
+        rule = replace(rule, pads_at_start=side == "start")
     rule = replace(rule, has_sample_sizes=job.config.sample_sizes is not None)
     if rule.calls_gather and not _can_read_one_batch(job):
         raise OptionsError(
@@ -575,13 +550,14 @@ def _decide(
 def _name_cure(job: JobPlan, facts: StepFacts, findings: Sequence[LossFindings], is_optional: bool = False) -> str:
     """Return advice on how to give the loss the global batch; `is_optional` if nnlo itself chose not to gather."""
     cures = ["drop --sync-every, and raise the batch size"] if job.algorithm.sync_every > 1 else []
+    averages_teams = job.has_teams and job.step_batches > job.algorithm.sync_every
     if not _can_read_one_batch(job):
         cures = [*filter(None, [_advise_splitting(job)]), "give the number of samples as the batch size"]
-    elif not (job.divides_batches or job.data.is_full_batch or job.topology.workers == 1) or _averages_teams(job):
+    elif not (job.divides_batches or job.data.is_full_batch or job.topology.workers == 1) or averages_teams:
         cures.append(job.splitting_advice)
     if job.loss.step.reduction is LossReduction.MEAN:  # of Keras, so only an added term can be at fault
         cures.append(_IN_LAYER)
-    elif _has_own_loss(job, facts):
+    elif not (_can_defer(job, facts) or job.loss.step.training):  # a torch model computes the loss
         cures.append(f"in a step, {_GATHER_IN_STEP}, {_GATHER_INPUTS}")
     elif not _can_defer(job, facts):
         cures.append(f"in a step, {_GATHER_IN_STEP}")
@@ -636,10 +612,6 @@ def _check_idle_option(job: JobPlan, facts: StepFacts, warns: bool) -> None:
 
 def _averages(job: JobPlan) -> bool:
     return job.averages_batches or job.batch_parts > 1 or _accumulates(job)
-
-
-def _averages_teams(job: JobPlan) -> bool:
-    return job.has_teams and job.step_batches > job.algorithm.sync_every
 
 
 def _accumulates(job: JobPlan) -> bool:

@@ -32,16 +32,26 @@ def plan_norms(
     Raises:
         OptionsError: If `--sync-batchnorm` is given without split batches, and the workers cannot meet at the layers.
     """
-    if not _list_shared_norms(job, module) or _may_leave_frozen_norms(job, module):
+    must_prepare = job.kind.is_loop or job.divides_batches or job.sync_batchnorm
+    if not _list_shared_norms(job, module) or (not must_prepare and _has_only_frozen_norms(job, module)):
         return job.whole_reason, False
-    fixes = "; ".join(_list_fixes(job, plan))
+    obstacles = {  # what the user has to change before the workers can meet at each layer
+        "give --mode allreduce": not isinstance(job.algorithm, Allreduce),
+        "drop --n-processes, and start more workers": job.has_teams,
+        "drop --micro-batch": job.config.ranks.micro_batch,
+    }
+    fixes = "; ".join([fix for fix, applies in obstacles.items() if applies] + list_fixes_for_pausing(plan))
     if fixes and not job.splits_batches and job.topology.workers > 1:
         if job.sync_batchnorm:
             refuse(UNSYNCED_NORMS, fixes=fixes)
         if warns and list_norms(module, includes_plain=False) and not _has_only_frozen_norms(job, module):
             LOG.warning("SyncBatchNorm normalises each worker's batch by itself here: to synchronise it, %s", fixes)
     if size := find_whole_micro_batch(job, module):
-        _keep_micro_batches_whole(job, data, size, warns)
+        if not (job.kind.is_loop or job.config.ranks.fixed_micro_batches):  # whose cuts keep micro-batches whole
+            assert data.cut is not None
+            data.cut.fixed_size = size
+            if warns:
+                warn_of_uneven_parts(min(job.data.batch_size, data.samples), data.cut.shares(0, 0), size)
         return job.whole_reason, False
     if not fixes or job.has_teams:  # the ranks of a team can meet in any mode
         return job.whole_reason, not job.kind.is_loop  # `Run.prepare` sets a loop's layers up
@@ -65,32 +75,7 @@ def _list_shared_norms(job: JobPlan, module: nn.Module) -> list[nn.Module]:
     return list_norms(module, job.syncs_plain_norms)
 
 
-def _may_leave_frozen_norms(job: JobPlan, module: nn.Module) -> bool:
-    """Return whether the layers are frozen in a run of `fit` that does not promise the statistics of one process."""
-    promises_statistics = job.divides_batches or job.sync_batchnorm
-    return not (job.kind.is_loop or promises_statistics) and _has_only_frozen_norms(job, module)
-
-
 def _has_only_frozen_norms(job: JobPlan, module: nn.Module) -> bool:
     """Return whether no layer takes statistics in training, as the model is now."""
     with nullcontext() if module.training else in_mode(module, training=True):  # as the step does
         return all(map(is_frozen, _list_shared_norms(job, module)))
-
-
-def _keep_micro_batches_whole(job: JobPlan, data: TrainingDataPlan, size: int, warns: bool) -> None:
-    if job.kind.is_loop or job.config.ranks.fixed_micro_batches:  # their cuts do so already
-        return
-    assert data.cut is not None
-    data.cut.fixed_size = size
-    if warns:
-        warn_of_uneven_parts(min(job.data.batch_size, data.samples), data.cut.shares(0, 0), size)
-
-
-def _list_fixes(job: JobPlan, plan: ExchangePlan) -> list[str]:
-    """Return what the user has to change before the workers can meet at each layer; [] if nothing."""
-    obstacles = {
-        "give --mode allreduce": not isinstance(job.algorithm, Allreduce),
-        "drop --n-processes, and start more workers": job.has_teams,
-        "drop --micro-batch": job.config.ranks.micro_batch,
-    }
-    return [fix for fix, applies in obstacles.items() if applies] + list_fixes_for_pausing(plan)

@@ -224,10 +224,10 @@ async def collect_local_state(transport: Transport, state: LocalState) -> bool:
     senders = [peer for peer in await all_gather_object(transport, transport.id if own else None) if peer is not None]
     if not senders:
         return False
-    if transport.id == senders[0] and not state.warns:
-        state.warns = True
-        state.find_changes()
     if transport.id == senders[0]:
+        if not state.warns:
+            state.warns = True
+            state.find_changes()
         await BlobChannel(transport, transport.peers[tags.MASTER], tag=tags.LOCAL_STATE).send_tree(own)
     elif transport.rank == 0:
         channel = BlobChannel(transport, senders[0], tag=tags.LOCAL_STATE)

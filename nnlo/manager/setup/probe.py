@@ -166,11 +166,8 @@ def refuse_unused_methods(job: JobPlan, module: nn.Module) -> None:
 def probe_training(job: JobPlan, state: SavedState, sample: ProbeBatch, finds_unused: bool = False) -> ModelFacts:
     """Try the training step, loss and metrics without side effects; return what the step outputs and changes.
 
-    Args:
-        job: The job, whose loss and metrics are on the model's device.
-        state: The saved model. Most models take one forward pass here.
-        sample: A first batch, of which a few samples are used if the step can take them.
-        finds_unused: Whether to look for parameters without a gradient, which takes the whole batch.
+    The loss and the metrics must be on the model's device. Most models take one forward pass, on a few samples of
+    `sample`. With `finds_unused`, the whole batch is taken, to look for parameters without a gradient.
 
     Raises:
         OptionsError: If the step fails, gives no gradient, or returns what cannot be recorded.
@@ -456,11 +453,14 @@ def run_loss(job: JobPlan, module: nn.Module, sample: ProbeBatch) -> None:
 def adapt_to_facts(job: JobPlan, facts: StepFacts) -> JobPlan:
     """Return the job with its step configured from the trial's `facts`, and without default metrics that fail."""
     step = replace(job.loss.step, input_names=tuple(facts.input_names), names=tuple(facts.names))
-    step = replace(
-        step, label_name=facts.label_name, weight=BatchWeight(facts.weight), ignored_label=facts.unscored_label
-    )
+    step = replace(step, label_name=facts.label_name, ignored_label=facts.unscored_label)
+    step = replace(step, weight=BatchWeight(facts.weight))
     if facts.reads_divisor and step.weight is not BatchWeight.GIVEN:
-        step = replace(_with_divisor(step, facts.has_class_weights), reads_any_mean=_has_micro_batches(job))
+        step = replace(step, reads_divisor=True, reads_any_mean=_has_micro_batches(job))
+        if step.weight is BatchWeight.SAMPLES:  # the means of an epoch stay those of undivided batches
+            step = replace(step, counts_terms=True, weight=BatchWeight.DIVISOR)
+        else:
+            step = replace(step, counts_terms=facts.has_class_weights)
     if facts.has_several_means:
         step = replace(step, reduction=LossReduction.SEVERAL_MEANS)
     metrics = job.metrics
@@ -474,13 +474,6 @@ def adapt_to_facts(job: JobPlan, facts: StepFacts) -> JobPlan:
         tokens = TokenLayout(facts.class_axis, step.ignored_label, Pairing(facts.pairing), is_weighed)
         metrics = read_as_tokens(metrics, tokens)
     return job.add(loss=job.loss.with_step(step), metrics=metrics)
-
-
-def _with_divisor(step: BatchStep, has_class_weights: bool) -> BatchStep:
-    """Return a step that reads the divisor of its loss. The means of an epoch stay those of undivided batches."""
-    if step.weight is BatchWeight.SAMPLES:
-        return replace(step, reads_divisor=True, counts_terms=True, weight=BatchWeight.DIVISOR)
-    return replace(step, reads_divisor=True, counts_terms=has_class_weights)
 
 
 def _refuse_unused_axis(loss: Loss, metrics: Collection[Metric], result: StepResult) -> None:
@@ -560,7 +553,8 @@ def _read_result(
     facts = replace(facts, has_sample_rows=has_rows and not _has_sample_items(values, batch.samples))
     facts = replace(facts, output_bytes=sum(tensor.numel() * tensor.itemsize for tensor in outputs) / batch.samples)
     if result.loss is not None and type(step) is BatchStep and not step.function(validates):
-        facts = _with_loss_weight(facts, module, loss, result, recorder, batch, validates)
+        weight, is_known = _find_own_weight(module, loss, result, recorder, batch, validates)
+        facts = replace(facts, weight=weight, is_weight_known=is_known)
     taken = {*NON_METRIC_KEYS, "training_set", *(metric.name for metric in adapt_to_facts(job, facts).metrics)}
     tracked = step.tracker.validation_names if step.tracker else ()
     for name in (*step.names, *tracked):
@@ -569,16 +563,10 @@ def _read_result(
     return facts
 
 
-def _with_loss_weight(
-    facts: StepFacts,
-    module: nn.Module,
-    loss: Loss,
-    result: StepResult,
-    recorder: TargetRecorder,
-    batch: Batch,
-    validates: bool,
-) -> StepFacts:
-    """Return `facts` with what the model's own loss is the mean over.
+def _find_own_weight(
+    module: nn.Module, loss: Loss, result: StepResult, recorder: TargetRecorder, batch: Batch, validates: bool
+) -> tuple[BatchWeight, bool]:
+    """Return what the model's own loss is the mean over, and whether that is certain.
 
     That is found on one forward pass, since merging the losses of micro-batches needs that very weight.
     """
@@ -594,8 +582,7 @@ def _with_loss_weight(
         other_x, other_y = map_tensors((x, y), lambda tensor: labels if tensor is own_labels else tensor)
         run_step(module, other_x, other_y, loss, validates)
 
-    kind, is_known = find_loss_weight(result, recorder, samples, run_with)
-    return replace(facts, weight=kind, is_weight_known=is_known)
+    return find_loss_weight(result, recorder, samples, run_with)
 
 
 def _has_sample_items(value: object, samples: int) -> bool:

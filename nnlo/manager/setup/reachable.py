@@ -49,7 +49,15 @@ _WEIGHT_BYTES = 4 << 20
 
 def list_reachable(job: JobPlan, module: nn.Module) -> list[Member]:
     """Return the attributes of the model, the steps and the loss, and the variables that their code reads."""
-    return list(walk(_list_roots(job, module), _list_parts))
+    step = job.loss.step
+    roots = {
+        "model": module,
+        "step": getattr(step.training, "function", step.training),
+        "validation_step": step.validation,
+        "loss": job.loss.function,
+        type(module).__name__: {name: item for name, item in vars(type(module)).items() if inspect.isfunction(item)},
+    }
+    return list(walk(roots, _list_parts))
 
 
 def find_loss_modules(loss: Loss, models: Sequence[nn.Module]) -> LossModules:
@@ -101,18 +109,6 @@ def _list_parts(path: str, value: Any) -> dict[Any, Any]:
     if isinstance(value, (list, tuple, dict)) and count_items(value) > MOST_ELEMENTS:
         return {key: item for key, item in list_members(value, _MOST_ITEMS).items() if not is_plain(item)}
     return _list_constants(path, value)
-
-
-def _list_roots(job: JobPlan, module: nn.Module) -> dict[str, Any]:
-    step = job.loss.step
-    methods = {name: item for name, item in vars(type(module)).items() if inspect.isfunction(item)}
-    return {
-        "model": module,
-        "step": getattr(step.training, "function", step.training),
-        "validation_step": step.validation,
-        "loss": job.loss.function,
-        type(module).__name__: methods,
-    }
 
 
 def _list_constants(path: str, value: Any) -> dict[Any, Any]:

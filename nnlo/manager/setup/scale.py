@@ -26,15 +26,11 @@ def fit_scale(job: JobPlan, data: TrainingDataPlan, module: nn.Module) -> JobPla
     if job.auto_scale is None or job.auto_scale.keeps_rate:
         return job
     optimizer = _find_model_optimizer(job, module)
-    return job.choose_scale(job.auto_scale.earlier, data.batches, optimizer, _measure_width(module))
-
-
-def _measure_width(module: nn.Module) -> float:
-    """Return the model's width, estimated as the square root of the size of its largest non-embedding weight."""
-    # The shapes are no help, since torch and Keras order the dimensions differently.
+    # The width is estimated from the largest weight of any layer but embeddings. The shapes are no help, since torch
+    # and Keras order the dimensions differently.
     layers = [part for part in module.modules() if not isinstance(part, nn.Embedding | nn.EmbeddingBag)]
     sizes = [weights.numel() for layer in layers for weights in layer.parameters(recurse=False) if not is_lazy(weights)]
-    return math.sqrt(max([1, *sizes]))
+    return job.choose_scale(job.auto_scale.earlier, data.batches, optimizer, width=math.sqrt(max([1, *sizes])))
 
 
 def _find_model_optimizer(job: JobPlan, module: nn.Module) -> OptimizerSpec | None:
@@ -59,9 +55,7 @@ def warn_of_few_batches(job: JobPlan, batches: int) -> None:
     workers = job.topology.workers
     if workers <= FEW_WORKERS or job.data.is_full_batch or job.splits_batches:
         return
-    batches_per_step = 1
-    if job.algorithm.sends_gradient:
-        batches_per_step = job.algorithm.sync_every
+    batches_per_step = job.algorithm.sync_every if job.algorithm.sends_gradient else 1
     enough = batches
     if job.rounds is None:
         steps_per_epoch = -(-ENOUGH_STEPS // job.epochs)

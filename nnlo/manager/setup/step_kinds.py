@@ -27,16 +27,7 @@ def plan_steps(
 ) -> tuple[Algorithm, ExchangePlan]:
     """Return the algorithm and its plan, adapted to manual optimization, a closure or `--batch all`, if used.
 
-    Args:
-        job: The job.
-        plan: The plan of its algorithm.
-        model: The description of the model, which gets the optimizers of a manual step.
-        module: The model, which a worker has on its device.
-        data: The training data.
-        node: This rank.
-
-    Raises:
-        OptionsError: If the mode or an option does not work with such steps.
+    `model` gets the optimizers of a manual step. Raises OptionsError if the mode or an option rules such steps out.
     """
     check_facts(job, describe_steps(job, model))
     if job.config.devices.compile and node.worker:
@@ -49,7 +40,12 @@ def plan_steps(
     elif model.needs_closure:  # with one worker, plain allreduce steps exactly like Downpour
         algorithm = Allreduce(AllreduceOptions(sync_every=job.algorithm.sync_every))
     if job.data.is_full_batch:
-        algorithm = _prepare_full_batch(job, module, data, warns=node.rank == 0)
+        size = job.data.batch_size
+        has_batch_norm = any(isinstance(part, BATCH_NORMS) for part in module.modules())
+        if node.rank == 0 and has_batch_norm and data.samples > size and not job.config.ranks.micro_batch:
+            LOG.warning("--batch all: BatchNorm normalises each micro-batch of %d samples by itself", size)
+        # A step takes a whole epoch: one batch more than a generator can yield, so that a round sees its end.
+        algorithm = Allreduce(AllreduceOptions(sync_every=min(max(data.epoch_batches), data.samples + 1)))
     elif kind is StepKind.GRADIENT:
         return algorithm, plan
     return algorithm, ExchangePlan.of(algorithm, job.topology.workers, kind)
@@ -89,13 +85,3 @@ def _prepare_manual_step(job: JobPlan, step: TrialStep, model: OptimizedModel, l
             "--mode local"
         )
     return Allreduce(AllreduceOptions(sync_every=1))
-
-
-def _prepare_full_batch(job: JobPlan, module: nn.Module, data: TrainingDataPlan, warns: bool) -> Algorithm:
-    """Return the algorithm for `--batch all`, which accumulates the gradients of a whole epoch for each step."""
-    size = job.data.batch_size
-    has_batch_norm = any(isinstance(part, BATCH_NORMS) for part in module.modules())
-    if warns and has_batch_norm and data.samples > size and not job.config.ranks.micro_batch:
-        LOG.warning("--batch all: BatchNorm normalises each micro-batch of %d samples by itself", size)
-    # One batch more than a generator can yield, so that a round sees its end.
-    return Allreduce(AllreduceOptions(sync_every=min(max(data.epoch_batches), data.samples + 1)))

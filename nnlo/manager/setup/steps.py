@@ -144,9 +144,6 @@ async def set_up(
     """Prepare this rank for `fit` or for a custom loop.
 
     Args:
-        session: The job, and where the job reports to.
-        transport: All ranks of the job.
-        start: The host, the cores and the device of each rank.
         copies: Removes the cached copies of the data files. The caller closes all three stacks when the run ends.
         loan: Gives the model back to its owner.
         connection: Undoes the changes to torch.distributed and to the metrics.
@@ -283,7 +280,8 @@ async def set_up(
         loan.close()
         context = without_model(job, context)  # module, local_state
     del module, old_views  # so that such a server frees its model now
-    session.keep_model_for_test(transport, context.module)
+    if session.state.to_test and (rank == 0 or session.world.hosts_coordinator):  # a test follows the training
+        session.state.to_test.module = context.module
 
     # 8. Describe the run for its files, fix its length, and check the callbacks and the schedulers.
     training = fingerprint_training_data(transport, job, train_data)

@@ -22,7 +22,6 @@ from nnlo.errors import NnloError
 from nnlo.manager.session import Session, Start
 from nnlo.runtime.trial_scope import TrialScope
 from nnlo.training.config.devices import CPU
-from nnlo.training.config.run_config import RunConfig
 
 
 class MasterCanTrain(NnloError):
@@ -50,7 +49,9 @@ async def offer_master(session: Session, transport: Transport, start: Start) -> 
     assignment = start.assignment
     if not (session.may_choose_layout and 0 in assignment.unshared_gpus) or CPU in assignment.devices:
         return start
-    if await run_and_broadcast(transport, partial(_shares_gpu_in_search, config)):
+    # A search may have given this GPU to another rank too, which a trial cannot see in its own block.
+    shares_gpu = config.shares_gpu or (TrialScope.current is not None and TrialScope.current.shares_gpu)
+    if await run_and_broadcast(transport, lambda: shares_gpu):
         return start
     stored = config.checkpoints.source, config.replay.replay
     if await run_and_broadcast(transport, partial(has_trained_on_rank_zero, *stored)) is False:
@@ -66,8 +67,3 @@ def with_training_master(start: Start) -> Start:
         gpu_models=[assignment.unshared_gpus[0], *assignment.gpu_models],
     )
     return start._replace(places=[start.places[0], *start.places], assignment=assignment, tries_master=True)
-
-
-def _shares_gpu_in_search(config: RunConfig) -> bool:
-    """Whether a search has given this rank's GPU to another rank too, which a trial cannot see in its own block."""
-    return config.shares_gpu or (TrialScope.current is not None and TrialScope.current.shares_gpu)

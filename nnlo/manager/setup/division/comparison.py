@@ -225,9 +225,8 @@ class Deviations:
             sizes[name] = sum(map(_length, terms))  # rounding errors do not cancel where the terms do
         spill = _SPILL * math.hypot(*sizes.values())
         for name, expected in self.whole.gradients.items():
-            self._note(
-                Compared(Quantity.GRADIENT, name), expected, deviations[name], self._tolerance * (sizes[name] + spill)
-            )
+            bound = self._tolerance * (sizes[name] + spill)
+            self._note(Compared(Quantity.GRADIENT, name), expected, deviations[name], bound)
 
     def _note(self, place: Compared, expected: Tensor, deviation: Tensor, bound: float) -> None:
         if math.isfinite(_length(expected)):

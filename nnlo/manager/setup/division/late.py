@@ -56,7 +56,6 @@ class _LateTrial:
         self._data = context.train_data
         self._buffers = list_changing(context.layout)
         self._facts = facts
-        self._worker = context.train_data.locator.worker
         self.signatures = set(job.loss_signatures)
         self._variables = StepVariables(lambda: list_reachable(job, context.module))
         self._variables.follow(job.step_variables)
@@ -64,7 +63,7 @@ class _LateTrial:
 
     def _make_samples(self, part: Batch | None, epoch: int) -> TrialSamples:
         full = count_global_batch(self._job, self._data)
-        return TrialSamples(self._job, self._data, self._module, full, self._worker, part, epoch)
+        return TrialSamples(self._job, self._data, self._module, full, self._data.locator.worker, part, epoch)
 
     def save_variables(self) -> Callable[[], None]:
         return self._variables.save()

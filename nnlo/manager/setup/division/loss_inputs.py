@@ -67,10 +67,6 @@ class LossFindings:
     output_bytes: float = 0
     can_repeat: bool = False
 
-    def shrink(self, factor: float) -> LossFindings:
-        """Return a copy with the byte sizes divided by `factor`, to undo the float64 of `nnlo check`."""
-        return replace(self, input_bytes=self.input_bytes / factor, output_bytes=self.output_bytes / factor)
-
 
 def gathers_itself(job: JobPlan, state: SavedState, sample: ProbeBatch) -> bool:
     """For a program that calls `nnlo.gather`, return whether its loss does, or its model returns gathered rows."""
@@ -114,7 +110,8 @@ def observe_labels(job: JobPlan, module: nn.Module, findings: LossFindings, igno
             return replace(findings, obstacle=obstacle, needs_whole_collation=has_sample_rows(batches[0]))
     if ignored_label is not None:
         with suppress_unless_io_error("--train-data"):
-            if batches := _collate(job, module, _PADDED_SAMPLES, _cut_into_samples):
+            batches = _collate(job, module, _PADDED_SAMPLES, lambda size: [slice(row, row + 1) for row in range(size)])
+            if batches:
                 whole, *samples = map(list_arrays, _list_labels(module, batches[1:]))
                 return replace(findings, padded_side=find_padded_side(whole, samples, ignored_label))
     return findings
@@ -162,7 +159,3 @@ def _cut_in_two(size: int) -> list[slice]:
     """Cut `size` samples at a third, or at the half if a third would be a single sample."""
     cut = size // 3 if size >= 6 else size // 2
     return [slice(cut), slice(cut, size)]
-
-
-def _cut_into_samples(size: int) -> list[slice]:
-    return [slice(row, row + 1) for row in range(size)]

@@ -14,7 +14,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -97,7 +97,6 @@ class Passes:
 
     @property
     def module(self) -> nn.Module:
-        """The model."""
         return self.state.module
 
     def vary(self, comparison: Deviations) -> Passes:
@@ -120,7 +119,7 @@ class Passes:
         deviations = self._run_round(whole, parts)
         if self.may_reorder and whole.recording.gathers and not deviations.is_close:
             for _ in range(2):  # one round brings the rows into the parts' order, and the next their gradients
-                whole = replace(whole, recording=whole.recording.adopt_parts())
+                whole = whole._replace(recording=whole.recording.adopt_parts())
                 deviations = self._run_round(whole, parts)
         return deviations
 
@@ -153,8 +152,7 @@ class Passes:
         return outcomes
 
 
-@dataclass(frozen=True)
-class WholePass:
+class WholePass(NamedTuple):
     """The outcome of the pass over a whole batch, and what its parts would exchange."""
 
     outcome: Outcome
@@ -200,7 +198,9 @@ class _Pass:
                 has_drawn = fingerprint_torch_rng() != torch_generators
                 draws = None if has_drawn else (fingerprint_rng(), pickle.dumps(passes.generators))
             after = self._read_buffers()
-            attributes = self._read_attributes()
+            entries = read_attributes(module) if passes.compares_attributes else {}
+            held = {name: list_held_tensors(value) for name, value in entries.items()}
+            attributes = {name: torch.cat(list(map(sample_elements, own))) for name, own in held.items() if own}
         changes = {name: (before[name], new) for name, new in after.items() if name in before}
         found = (self._noiseless.epsilon, draws, attributes, self.numbers, self.terms)
         return Outcome(loss, weight, self.share, self.gradients, changes, *found)
@@ -332,11 +332,6 @@ class _Pass:
     def _read_buffers(self) -> dict[str, Tensor]:
         tensors = named_tensors(self.passes.module) if self.passes.buffers else {}
         return {name: sample_buffer(tensors[name]) for name in self.passes.buffers if name in tensors}
-
-    def _read_attributes(self) -> dict[str, Tensor]:
-        entries = read_attributes(self.passes.module) if self.passes.compares_attributes else {}
-        held = {name: list_held_tensors(value) for name, value in entries.items()}
-        return {name: torch.cat(list(map(sample_elements, tensors))) for name, tensors in held.items() if tensors}
 
 
 class _ScaledBackward(TorchFunctionMode):

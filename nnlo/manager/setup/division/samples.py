@@ -28,7 +28,7 @@ from nnlo.data.datasets.reading import PartKeys, Reading, has_getitems
 from nnlo.data.datasets.whole_collation import is_joined_from
 from nnlo.data.datasets.wrappers import DatasetData, IterableData
 from nnlo.data.loader import Batch, join_sides, make_batch, take_samples
-from nnlo.data.plan import FileSource, ProbeBatch, TrainingDataPlan
+from nnlo.data.plan import FileSource, TrainingDataPlan
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.manager.setup.division.replay import UntestableError
 from nnlo.manager.setup.probe import repeat_samples
@@ -250,7 +250,10 @@ class TrialSamples:
             with isolated_rng(0):
                 x, y = self._draw_rows(source, min(size, source.index.samples))
             return replace(self._sample, x=x, y=y).to_batch(self._dtype)
-        return self._resize(self._first_batch, size)
+        # The samples at hand have to do, since a whole file is slow to load, and a stream may change if it is read.
+        batch = (repeat_samples(self._first_batch, self._module, size) or self._first_batch).to_batch(self._dtype)
+        is_too_long = batch.samples > size and self.can_cut(batch)
+        return take_samples(batch, slice(size), self._make_layout()) if is_too_long else batch
 
     def _draw_rows(self, source: FileSource, size: int) -> tuple[Arrays, Arrays]:
         """Read rows that training could put into one batch. The first rows of a sorted file may all be alike."""
@@ -268,12 +271,6 @@ class TrialSamples:
         order = random.permutation(size)
         x, y = (map_arrays(concatenate(side), lambda array: array[order]) for side in zip(*runs, strict=True))
         return x, y
-
-    def _resize(self, sample: ProbeBatch, size: int) -> Batch:
-        """Return so many samples from those at hand. A whole file is slow to load, and a stream may change if read."""
-        batch = (repeat_samples(sample, self._module, size) or sample).to_batch(self._dtype)
-        is_too_long = batch.samples > size and self.can_cut(batch)
-        return take_samples(batch, slice(size), self._make_layout()) if is_too_long else batch
 
 
 def _find_telling_cut(whole: Batch, read: _Reader, usual: int, size: int) -> int:

@@ -109,14 +109,10 @@ class PartsVerdict(NamedTuple):
 
 
 def try_parts(job: JobPlan, state: SavedState, samples: TrialSamples, buffers: Collection[str] | None) -> PartsVerdict:
-    """Compare a batch with its parts.
+    """Compare a batch with its parts. The job's `loss_rule` says what the loss gets.
 
-    Args:
-        job: The job, whose `loss_rule` says what the loss gets.
-        state: The saved model.
-        samples: What this worker tries.
-        buffers: The names of the changing tensors to compare, beside the gradients. With None, the plain attributes
-            that keep state are not compared either.
+    `buffers` names the changing tensors to compare, beside the gradients. With None, the plain attributes that keep
+    state are not compared either.
     """
     members = list_reachable(job, state.module)
     with warnings.catch_warnings(action="ignore"):
