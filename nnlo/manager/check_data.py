@@ -10,7 +10,6 @@ from functools import partial
 from typing import Any
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 from torch import nn
 
@@ -116,9 +115,8 @@ def _check_file(
         return CheckReport(name, summary.samples, fault=fault)
     if not summary.samples:
         return CheckReport(name)
-    report = check_file(
-        data, file, name, partial(checker, schema=data.schema, names=data.list_feature_members()), checker.dtype
-    )
+    find_misfit = partial(checker, schema=data.schema, names=data.list_feature_members())
+    report = check_file(data, file, name, find_misfit, checker.dtype)
     report.misfit = "; ".join(filter(None, [*summary.layout.unwritten, report.misfit]))
     return report
 
@@ -152,37 +150,24 @@ class _ModelFitCheck:
         place_model(module, HOST)
         self._given_job = self._job = job
         self._module = module
-        self._layout = Layout.of(module)
+        self.dtype = Layout.of(module).input_dtype
         classes = job.config.data_loading.classes
         self._classes = None if classes is None else parse_classes(classes)
-
-    @property
-    def dtype(self) -> torch.dtype:
-        """The floating-point type of the model's inputs."""
-        return self._layout.input_dtype
 
     def __call__(
         self, x: Arrays, y: Arrays | None, first_row: int, schema: Schema | None = None, names: Sequence[str] = ()
     ) -> str:
-        """Pass samples through the model, the loss and the metrics, with the checks that a training begins with.
+        """Return what is wrong with samples for the model, the loss or the metrics; empty if nothing is.
 
-        Args:
-            x: The features of the samples.
-            y: Their labels. Samples of classes that are not trained on are left out.
-            first_row: The row of the first sample in its file.
-            schema: The schema of the files.
-            names: The names of the arrays in `x`, if they are the members of a group.
-
-        Returns:
-            What is wrong with them; empty if nothing is.
+        `first_row` is the row of the first sample in its file, and `names` are those of the arrays in `x`, if these are
+        the members of a group. Samples of classes that are not trained on are left out.
         """
         if y is None:
             return self._try_first(ProbeBatch(x, None, schema))
         indices = np.arange(count_rows(y))
         if self._classes is not None:
-            classes = labels_to_classes(
-                y, "these samples", f"--classes {self._job.config.data_loading.classes}", self._job.data.ignore_label
-            )
+            flag = f"--classes {self._job.config.data_loading.classes}"
+            classes = labels_to_classes(y, "these samples", flag, self._job.data.ignore_label)
             indices = indices[np.isin(classes, self._classes)]
         inputs = name_inputs(x, schema.layout.input_keys if schema else ())
         first_fault = ""
@@ -196,12 +181,7 @@ class _ModelFitCheck:
             batch = indices[start : start + size]
             if not find_fault(batch):
                 continue
-            if (
-                first_row == start == 0
-                and find_fault(batch[:SAMPLE_ROWS])
-                and find_fault(batch[-1:])
-                and find_fault(batch[:1])
-            ):
+            if first_row == start == 0 and all(map(find_fault, (batch[:SAMPLE_ROWS], batch[-1:], batch[:1]))):
                 break  # no fault of single rows: `_try_first` reports it as a training does
             bad = _first_bad(find_fault, batch)
             return f"row {first_row + bad[0]}: {(find_fault(bad) or find_fault(batch)).partition('; ')[0]}"

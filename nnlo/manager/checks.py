@@ -38,14 +38,10 @@ def check_types(data: object, val_data: object, algo: object, model_builder: obj
     for reader in (data, val_data):
         if reader is not None and not hasattr(reader, "batch_size"):
             raise OptionsError(f"{type(reader).__name__}.__init__ must call super().__init__(batch_size)")
-    _check_type("algo", algo, Algo)
-    _check_type("model_builder", model_builder, ModelBuilder)
-
-
-def _check_type(name: str, value: object, expected: type) -> None:
-    if not isinstance(value, expected):
-        actual = f"the class {value.__name__}" if isinstance(value, type) else type(value).__name__
-        raise OptionsError(f"{name} must be a nnlo.{expected.__name__}, not {actual}")
+    for name, value, expected in (("algo", algo, Algo), ("model_builder", model_builder, ModelBuilder)):
+        if not isinstance(value, expected):
+            actual = f"the class {value.__name__}" if isinstance(value, type) else type(value).__name__
+            raise OptionsError(f"{name} must be a nnlo.{expected.__name__}, not {actual}")
 
 
 def check_split(train_split: float | Fold | None, val_list: FileList, val_data: Data | None) -> None:
@@ -58,7 +54,13 @@ def make_topology(world: World, algo: Algo, ranks: RanksArguments) -> Topology:
     """Assign roles to the ranks of `world`. Raises OptionsError if their number or `algo` does not allow it."""
     topology = assign_roles(world, ranks)
     if ranks.n_masters > 1:
-        _check_aggregators(topology, algo)
+        assert isinstance(algo.algorithm, ServerAlgorithm)
+        backups = algo.algorithm.backup_workers
+        if 0 < backups < topology.behind:
+            raise OptionsError(
+                f"--n-masters {topology.masters} with --backup-workers {backups}: a master waits for its "
+                f"{topology.behind} workers: allow at least as many backup workers, or drop one of the flags"
+            )
     return topology
 
 
@@ -74,18 +76,6 @@ def assign_roles(world: World, ranks: RanksArguments) -> Topology:
             f"{flags}: needs {least} or more ranks, but this is one process: start mpirun -np {least} ..."
         )
     return Topology.of(world.size, ranks.n_masters, ranks.n_processes, ranks.n_servers)
-
-
-def _check_aggregators(topology: Topology, algo: Algo) -> None:
-    """Raises OptionsError if `algo` would not work as it should with several masters."""
-    flag = f"--n-masters {topology.masters}"
-    algorithm = algo.algorithm
-    assert isinstance(algorithm, ServerAlgorithm)
-    if 0 < algorithm.backup_workers < topology.behind:
-        raise OptionsError(
-            f"{flag} with --backup-workers {algorithm.backup_workers}: a master waits for its {topology.behind} "
-            "workers: allow at least as many backup workers, or drop one of the flags"
-        )
 
 
 def resolve_devices(world: World, options: DeviceArguments) -> DeviceArguments:

@@ -41,30 +41,25 @@ class CachedFiles:
 
     async def copy_files(self, transport: Transport) -> JobPlan:
         """Copy the files if the job asks for that; returns the job that reads them. Errors are raised on all ranks."""
-        to_copy = self._files_to_copy()
+        job = self._job
+        to_copy: dict[CacheSettings, list[str]] = {}
+        for data, files in ((job.data, job.train_files), (job.val_data, job.val_files)):
+            if data.cached is not None and files:
+                to_copy.setdefault(data.cached, []).extend(files)
         gathered: list[tuple[bool, str]] = await all_gather_object(transport, [bool(to_copy), uuid.uuid4().hex])
         if not any(has_files for has_files, _ in gathered):
-            return self._job
+            return job
         runs = {settings: f"{gathered[0][1]}-{number}" for number, settings in enumerate(to_copy)}
         await run_on_all(transport, partial(self._copy, to_copy, runs))
         copies: dict[CacheSettings | None, dict[str, str]] = {}
         copies.update({settings: settings.paths(names, runs[settings]) for settings, names in to_copy.items()})
         self._original_names = {path: name for paths in copies.values() for name, path in paths.items()}
-        job = self._job
         train = copies.get(job.data.cached, {})
         val = copies.get(job.val_data.cached, {})
         return job.add(
             train_files=[train.get(name, name) for name in job.train_files],
             val_files=[val.get(name, name) for name in job.val_files],
         )
-
-    def _files_to_copy(self) -> dict[CacheSettings, list[str]]:
-        """The files to copy, by cache settings."""
-        to_copy: dict[CacheSettings, list[str]] = {}
-        for data, files in ((self._job.data, self._job.train_files), (self._job.val_data, self._job.val_files)):
-            if data.cached is not None and files:
-                to_copy.setdefault(data.cached, []).extend(files)
-        return to_copy
 
     def _copy(self, to_copy: dict[CacheSettings, list[str]], runs: dict[CacheSettings, str]) -> None:
         """Copy the files. `runs` has a folder's name for each of the settings, since two may share a cache."""

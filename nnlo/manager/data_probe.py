@@ -119,13 +119,9 @@ def reads_with_rank_zero(transport: Transport) -> bool:
 async def count_files(
     transport: Transport, data: Data, files: Sequence[str], flag: str, inspection: Inspection, warns: bool = True
 ) -> SampleIndex:
-    """Inspect the files of a list, and count their samples. With `warns`, warn of gaps that were never written.
+    """Inspect the files of a list, and return the index of their samples. Raises DataError on every rank.
 
-    Returns:
-        The index of their samples.
-
-    Raises:
-        DataError: On every rank, naming the bad files.
+    With `warns`, rank 0 warns of gaps that were never written.
     """
     summaries = await inspect_files(transport, data, files, flag, inspection)
     if files and (wrong := common_missing_error(files, [summary.absent for summary in summaries], flag)):
@@ -156,18 +152,8 @@ async def inspect_files(
 ) -> list[FileSummary]:
     """Inspect the files of a list on all ranks, compare them, and set `data.schema` to what they have in common.
 
-    Args:
-        transport: All ranks of the job.
-        data: Reads the files. If it has a schema already, the files must match that as well.
-        files: The list.
-        flag: The flag that gave the list.
-        inspection: What else to take from the files, and what is known of them.
-
-    Returns:
-        A summary of each file; one that differs from those before it has a fault. Empty files are not compared.
-
-    Raises:
-        DataError: On every rank, if the ranks have different lists.
+    Returns a summary of each file. One that differs from an earlier file, or from a schema that `data` has already,
+    has a fault. Empty files are not compared. Raises DataError on every rank if the ranks have different lists.
     """
     found = await _summarize_files(transport, data, files, flag, inspection)
     if isinstance(data, H5Data):
@@ -183,9 +169,8 @@ async def inspect_files(
             summary = replace(_summarize_missing(missing), real_path=summary.real_path)
         if summary.samples:
             try:
-                data.schema = (data.schema or Schema(file, summary.form, summary.layout)).merge(
-                    file, summary.form, summary.layout
-                )
+                schema = data.schema or Schema(file, summary.form, summary.layout)
+                data.schema = schema.merge(file, summary.form, summary.layout)
             except DataError as error:
                 summary = replace(summary, fault=str(error))
             else:
@@ -431,13 +416,8 @@ async def count_dataset(transport: Transport, data: DatasetData, flag: str, may_
             "random_split(..., generator=torch.Generator().manual_seed(0))"
         )
     await raise_on_all(transport, DataError(f"{flag}: {fault}") if fault else None)
-    if data.sampler:
-        order = data.sampler.name
-    elif data.shuffles:
-        order = "shuffled"
-    else:
-        order = "in order"
-    return SampleIndex.of([f"{name}, {order}"], [counts[0]])
+    order = "shuffled" if data.shuffles else "in order"
+    return SampleIndex.of([f"{name}, {data.sampler.name if data.sampler else order}"], [counts[0]])
 
 
 def _find_other(by_rank: Sequence[Any]) -> int:
@@ -510,7 +490,8 @@ async def check_same_sizes(transport: Transport, hosts: Sequence[str], files: Se
     shares = min(Counter(hosts).values())
     local_rank = hosts[: transport.rank].count(host)
     own_files = files[local_rank::shares] if local_rank < shares else []
-    sizes = [_file_size(file) for file in own_files]
+    # A file may be missing, as when a user's `Data` class reads something else.
+    sizes = [None if status is None else status.st_size for status in map(stat_file, own_files)]
     local_ranks, digests = zip(*await all_gather_object(transport, [local_rank, digest_value(sizes)]), strict=True)
     first = [local_ranks.index(number) for number in local_ranks]
     odd_rank = next((rank for rank, digest in enumerate(digests) if digest != digests[first[rank]]), None)
@@ -526,12 +507,6 @@ async def check_same_sizes(transport: Transport, hosts: Sequence[str], files: Se
             "give all hosts the same files"
         )
     await raise_on_all(transport, fault)
-
-
-def _file_size(file: str) -> int | None:
-    """Return the file's size in bytes; None if it is missing, as when a user's `Data` class reads something else."""
-    status = stat_file(file)
-    return None if status is None else status.st_size
 
 
 def _describe_size(size: int | None) -> str:

@@ -118,9 +118,8 @@ async def index_training_data(
         index = await count_dataset(transport, data, "--train-data")
     else:
         try:
-            index = await count_files(
-                transport, data, job.train_files, "--train-data", Inspection.of_training(job), warns
-            )
+            inspection = Inspection.of_training(job)
+            index = await count_files(transport, data, job.train_files, "--train-data", inspection, warns)
         except DataError as error:
             source = job.config.checkpoints.source
             if type(error) is DataError and source and CheckpointStore(source).list_names():
@@ -132,22 +131,15 @@ async def index_training_data(
     if isinstance(job.config.train_split, StratifiedFold) and index.samples:
         return await _split_by_classes(transport, job, data, index, job.config.train_split)
     if job.config.train_split is not None:
-        kept = await _share_kept_splits(transport, job, data, index)
+        kept = {}
+        if job.earlier_split.get("files"):  # the files that rank 0 recognizes keep their splits from earlier trainings
+            splits = await run_and_broadcast(transport, partial(find_kept_splits, job, data, index))
+            kept = {file: FileSplit(*split) for file, split in zip(index.files, splits, strict=True) if split}
         shares = await run_on_all(transport, partial(_split_samples, job, index, kept))
         if isinstance(data, DatasetData):
             return _scatter_split(job, index, shares[1])
         index, held_out = (restrict_split(index, share) for share in shares)
     return index, held_out
-
-
-async def _share_kept_splits(
-    transport: Transport, job: JobPlan, data: Data, index: SampleIndex
-) -> dict[str, FileSplit]:
-    """The splits that the files keep from the earlier trainings of the weights, as rank 0 recognizes the files."""
-    if not job.earlier_split.get("files"):
-        return {}
-    splits = await run_and_broadcast(transport, partial(find_kept_splits, job, data, index))
-    return {file: FileSplit(*split) for file, split in zip(index.files, splits, strict=True) if split}
 
 
 async def _split_by_classes(
@@ -318,7 +310,8 @@ async def _plan_files(transport: Transport, job: JobPlan, data: Data) -> Trainin
     if held_out and transport.rank == 0 and is_classification(job) and has_simple_labels(sample.y):
         _warn_of_uneven_split(job, data, labels, index, held_out)
     capacity = job.config.data.shuffle_buffer or count_buffer_capacity(data, index, sample)
-    buffer = job.config.data.shuffle_buffer or _round_to_batches(capacity, data.batch_size)
+    # Of whole batches by default, so that few batches or ranges span two blocks.
+    buffer = job.config.data.shuffle_buffer or max(1, capacity // data.batch_size) * data.batch_size
     node = job.topology.nodes[transport.rank]
     classes = None
     if job.data_split and job.data_split.needs_classes:
@@ -336,23 +329,19 @@ async def _plan_files(transport: Transport, job: JobPlan, data: Data) -> Trainin
     if drop_last:
         await run_on_all(transport, partial(require_full_batch, data, min(pools), "--train-data"))
         samples = min(samples, sum(pools) * data.batch_size)
-    make_loader = partial(IndexedLoader, data, own_index, shuffle)
-    ahead = data.preloading * grain
     largest_part = max(part.samples for part in parts or [index])
-    source = FileSource(data, own_index, shuffle, sample, buffer, capacity, largest_part, labels)
-    locator = _make_locator(job, data, pools)
     return TrainingDataPlan(
         samples,
         pools,
         grain,
         sample,
-        make_loader,
+        partial(IndexedLoader, data, own_index, shuffle),
         measured,
-        ahead,
+        data.preloading * grain,
         held_out,
         index.digest,
-        source,
-        locator=locator,
+        FileSource(data, own_index, shuffle, sample, buffer, capacity, largest_part, labels),
+        locator=_make_locator(job, data, pools),
         index=index,
     )
 
@@ -439,17 +428,10 @@ def _split_samples(job: JobPlan, index: SampleIndex, kept: dict[str, FileSplit])
     return parts
 
 
-def _round_to_batches(samples: int, batch: int) -> int:
-    """`samples` rounded down to whole batches, at least one, so that few batches or ranges span two blocks."""
-    return max(batch, samples // batch * batch)
-
-
 def count_buffer_capacity(data: Data, index: SampleIndex, sample: ProbeBatch) -> int:
     """The number of samples to hold in memory at once: at least the largest file if files can only be loaded whole."""
     fitting = max(data.batch_size, BUFFER_BYTES // max(1, sample.bytes_per_sample))
-    if data.whole_files:
-        return max(fitting, index.max_file_samples)
-    return fitting
+    return max(fitting, index.max_file_samples) if data.whole_files else fitting
 
 
 def count_least_window(data: Data, index: SampleIndex, sample: ProbeBatch) -> int:

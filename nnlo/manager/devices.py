@@ -157,14 +157,21 @@ async def assign_devices(
     devices = await all_gather_object(transport, own_device)
     # A training has warned of its workers already, and its servers are not meant to have GPUs of their own.
     has_trained = any(device != CPU for device in trained)
-    places = await _gather_gpus(transport, own_device)
+    gpu = None if own_device == CPU else [socket.gethostname(), device_identity(own_device), device_name(own_device)]
+    places = [place and tuple(place) for place in await all_gather_object(transport, gpu)]
     places_of_workers = [place if rank in gpu_ranks else None for rank, place in enumerate(places)]
-    if warns and not has_trained:
-        _warn_of_shared_gpus(transport, places_of_workers)
-    models = [model for _, _, model in dict.fromkeys(tuple(place) for place in places_of_workers if place)]
+    workers = Counter(filter(None, places_of_workers))
+    shared = next((place for place, count in workers.items() if count > 1), None)
+    if shared and warns and not has_trained and transport.rank == 0:
+        pairs = zip(transport.job_ranks, places_of_workers, strict=True)
+        ranks = ", ".join(str(rank) for rank, place in pairs if place == shared)
+        problem = f"ranks {ranks} share a GPU of {shared[0]}, and with it its time and memory"
+        warn_once(f"{problem}: start one worker for each GPU of a host")
+    users = Counter(places)
+    unshared = {rank: place[-1] for rank, place in enumerate(places) if place and users[place] == 1}
     description = describe_devices(visible_by_rank, devices, transport.job_ranks)
     sharing = max(1, places_of_workers.count(places[transport.rank]))
-    return DeviceAssignment(devices, description, models, _find_unshared_gpus(places), sharing)
+    return DeviceAssignment(devices, description, [model for _, _, model in workers], unshared, sharing)
 
 
 def _explain_unseen_gpus(options: DeviceArguments, visible: VisibleDevices, keeps_trained: bool) -> str:
@@ -186,30 +193,6 @@ def _warn_of_unseen_gpus(visible_by_rank: Sequence[VisibleDevices], explanations
         # A later test or prediction of the job may run on fewer hosts, and is not to warn again in other words.
         earlier = next((warning for warning in WARNED_ONCE if _UNSEEN in warning), None)
         warn_once(earlier or text.format(hosts=hosts))
-
-
-async def _gather_gpus(transport: Transport, device: str) -> list[list[str] | None]:
-    """The host, the identity and the model of each rank's `device`; None for the CPU."""
-    place = None if device == CPU else [socket.gethostname(), device_identity(device), device_name(device)]
-    return await all_gather_object(transport, place)
-
-
-def _find_unshared_gpus(places: Sequence[list[str] | None]) -> dict[int, str]:
-    """The model of each GPU that only one rank uses, by that rank; `places` is the result of `_gather_gpus`."""
-    users = Counter(tuple(place) for place in places if place)
-    return {rank: place[-1] for rank, place in enumerate(places) if place and users[tuple(place)] == 1}
-
-
-def _warn_of_shared_gpus(transport: Transport, places: Sequence[list[str] | None]) -> None:
-    """Warn if several ranks compute on one GPU; `places` is the result of `_gather_gpus`."""
-    users = Counter(tuple(place) for place in places if place)
-    shared = [list(place) for place, count in users.items() if count > 1]
-    if shared and transport.rank == 0:
-        ranks = ", ".join(
-            str(rank) for rank, place in zip(transport.job_ranks, places, strict=True) if place == shared[0]
-        )
-        problem = f"ranks {ranks} share a GPU of {shared[0][0]}, and with it its time and memory"
-        warn_once(f"{problem}: start one worker for each GPU of a host")
 
 
 def log_assignment(options: DeviceArguments, assignment: DeviceAssignment) -> None:

@@ -45,18 +45,13 @@ class DryRun(Callback):
     def __init__(self) -> None:
         self.worker_stats: _WorkerStats = {}
 
-    @property
-    def _workers(self) -> Sequence[int]:
-        """Only the set-up knows whether the master is a worker too."""
-        workers: Sequence[int] = self.manager.job.topology.leads
-        return workers
-
     def on_train_batch_end(self, batch: int, logs: Logs) -> None:
-        self._stop({worker: self.manager.recorder.worker_totals(worker) for worker in self._workers}, False)
+        workers = self.manager.job.topology.leads  # only the set-up knows whether the master is a worker too
+        self._stop({worker: self.manager.recorder.worker_totals(worker) for worker in workers}, False)
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
         """Stop here if there are fewer batches than workers."""
-        self._stop({worker: logs["ranks"].get(str(worker), {}) for worker in self._workers}, True)
+        self._stop({worker: logs["ranks"].get(str(worker), {}) for worker in self.manager.job.topology.leads}, True)
 
     def _stop(self, worker_stats: _WorkerStats, is_epoch_end: bool) -> None:
         if not self.manager.stop_training and (
@@ -110,12 +105,7 @@ def _rank_lines(job: JobPlan, history: History, rank_in_job: Callable[[int], int
     peak = history["peak_memory_bytes"]
     roles = _ROLE_NAMES if job.has_master else _ROLE_NAMES | {Role.HEAD: ("coordinator", "")}
     descriptions = [
-        (
-            roles[node.role],
-            history["hosts"][node.rank],
-            history["devices"][node.rank],
-            history["threads"][node.rank],
-        )
+        (roles[node.role], *(history[key][node.rank] for key in ("hosts", "devices", "threads")))
         for node in job.topology.nodes
     ]
     for (names, host, device, threads), group in groupby(_list_peers(job, history), key=descriptions.__getitem__):
@@ -238,10 +228,7 @@ def _memory_lines(job: JobPlan, history: History, layout: Layout, one_process: b
     for rank in _list_peers(job, history):
         host = history["hosts"][rank]
         peak = history["peak_memory_bytes"][str(rank)]
-        if one_process:
-            host_bytes[host] = peak
-        else:
-            host_bytes[host] = host_bytes.get(host, 0) + peak
+        host_bytes[host] = peak if one_process else host_bytes.get(host, 0) + peak
     hosts = ", ".join(f"{format_size(nbytes)} on {host}" for host, nbytes in host_bytes.items())
     if history["val_samples"] and not one_process:
         hosts += f"; {format_size(Arena.nbytes(layout, 0))} more for each rank if workers share a long validation"

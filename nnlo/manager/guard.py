@@ -57,7 +57,6 @@ class JobGuard:
     the results, and tells status.json about an exception. After an uncaught `Preempted`, a script exits with 85.
 
     Args:
-        checkpoints: The options for checkpoints.
         stall_timeout: The limit of the watchdog in seconds; 0 for none.
         signals: Catches the signals, if there is a checkpoint folder or a rescue checkpoint.
         is_trial: Whether the training is a trial, whose checkpoints lie in a folder that the search has reserved.
@@ -202,7 +201,13 @@ class JobGuard:
             return
         subject = f"--checkpoint {folder}"
         if self._is_supervised():
-            self._check_supervision(subject)
+            source = self._options.source
+            if source is None or source.resolve() != folder.resolve():
+                raise OptionsError(
+                    "nnlo supervise starts the same command again after a failure: give it --restore auto"
+                )
+            if read_status(folder).get("job", self._job) != self._job:
+                raise Superseded(f"{subject}: another job has taken over while this job was starting")
         else:
             report_start(saves_elsewhere=True)
         try:
@@ -224,14 +229,6 @@ class JobGuard:
         """Whether a supervisor watches this training's checkpoint folder."""
         folder = self._options.checkpoint
         return bool(self._supervised and folder and folder.resolve() == self._supervised.folder.resolve())
-
-    def _check_supervision(self, subject: str) -> None:
-        assert self._supervised is not None
-        source = self._options.source
-        if source is None or source.resolve() != self._supervised.folder.resolve():
-            raise OptionsError("nnlo supervise starts the same command again after a failure: give it --restore auto")
-        if read_status(self._supervised.folder).get("job", self._job) != self._job:
-            raise Superseded(f"{subject}: another job has taken over while this job was starting")
 
     # On rank 0.
 

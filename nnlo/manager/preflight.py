@@ -165,7 +165,11 @@ async def probe(
 def _probe_part_or_batch(job: JobPlan, state: SavedState, train: TrainingDataPlan) -> ModelFacts:
     """Try the training step on a worker's part. A loss that will get the global batch may need that many samples."""
     assert train.sample is not None
-    finds_unused = _needs_unused_parameters(job)
+    # Parameters without a gradient are exempt from weight decay where the marks of missing gradients do not reach the
+    # optimizer. In a checkpoint of format 1, they have groups of their own in any mode.
+    spec = job.torch_optimizer
+    may_resume = job.config.checkpoints.source is not None
+    finds_unused = spec is not None and (not job.algorithm.keeps_missing or (spec.is_flat and may_resume))
     try:
         return probe_training(job, state, train.sample, finds_unused)
     except OptionsError as error:
@@ -318,9 +322,7 @@ async def _share_in_memory(context: RankContext, job: JobPlan) -> RankContext:
     assert isinstance(group, CollectiveTransport)
     memory = await group.alloc_shared(store_bytes + barrier_bytes)
     shared = SharedStoreMemory(memory[:store_bytes], sums, optimizer_bytes, group.mutex(memory), group.id)
-    barrier = None
-    if plan.is_synchronous:
-        barrier = StepBarrier(shared, memory[store_bytes:], workers, slot_bytes)
+    barrier = StepBarrier(shared, memory[store_bytes:], workers, slot_bytes) if plan.is_synchronous else None
     return context.add(shared=shared, barrier=barrier, plan=plan)
 
 
@@ -353,18 +355,13 @@ def describe_for_optimizer(job: JobPlan, agreement: Agreement, module: nn.Module
     return model
 
 
-def _name_class(function: object, returned: object) -> str:
-    """The class of the optimizer that a function has returned or, for one of Keras, stands for; in lower case."""
-    return type(function.optimizer if isinstance(function, WrappedOptimizer) else returned).__name__.lower()
-
-
 def _try_optimizer(job: JobPlan, spec: OptimizerSpec, model: OptimizedModel) -> None:
     """Build the job's optimizer and try its step; notes in `model` if that needs a closure. Raises OptionsError."""
     optimizer = spec.build(torch.empty(model.layout.numel, dtype=model.layout.dtype, device="cpu"), model)
     job.algorithm.check_optimizer(optimizer.optimizer)
-    model.optimizer_name = (
-        spec.name if spec.kind else _name_class(spec.source or model.get_optimizer, optimizer.optimizer)
-    )
+    function = spec.source or model.get_optimizer  # which may stand for an optimizer of Keras
+    built = function.optimizer if isinstance(function, WrappedOptimizer) else optimizer.optimizer
+    model.optimizer_name = spec.name if spec.kind else type(built).__name__.lower()
     model.optimizer_rate = optimizer.lr
     if not isinstance(optimizer, ModuleOptimizer):
         return
@@ -384,18 +381,6 @@ def _try_optimizer(job: JobPlan, spec: OptimizerSpec, model: OptimizedModel) -> 
     if job.config.checkpoints.checkpoint is not None:
         with user_code(f"--checkpoint: the state of optimizer '{spec.name}'"):
             SerializedTree(optimizer.state_dict())
-
-
-def _needs_unused_parameters(job: JobPlan) -> bool:
-    """Whether the probe has to tell which parameters get no gradient.
-
-    They are exempt from weight decay where the marks of missing gradients do not reach the optimizer. In a checkpoint
-    of format 1, they have groups of their own in any mode.
-    """
-    spec = job.torch_optimizer
-    if spec is None:
-        return False
-    return not job.algorithm.keeps_missing or (spec.is_flat and job.config.checkpoints.source is not None)
 
 
 def show_obstacles(observer: Observer, job: JobPlan, plan: ExchangePlan) -> None:

@@ -81,12 +81,16 @@ def describe_provenance(
         provenance["class_weights"] = job.loss.list_class_weights()
     set_provenance(context.module, provenance)
     changing_in_loss = [name.partition(".")[2] for name in job.changing_in_loss]
+    # The options that shape the weights, apart from the optimizer's and those that must agree in a resumed run.
+    recorded = job.algo.recorded()
+    settings = {name: recorded[name] for name in ("clip_norm", "clip_value")} | job.algo.mode_options.recorded()
+    settings["ema"] = job.config.ema
     for_checkpoints: dict[str, Any] = {
         "initial_weights": initial and str(initial.absolute()),
         "buffers": [slot.name for slot in layout.buffers],
         "counters": [slot.name for slot in layout.counters],
         "mutations": [slot.name for slot in layout.mutations],
-        "settings": _describe_settings(job),
+        "settings": {name: spell_value(mask(value, name)) for name, value in settings.items()},
         **({CHANGING_IN_LOSS: changing_in_loss} if changing_in_loss else {}),
         **({"val_data": validation} if validation else {}),
     }
@@ -94,13 +98,6 @@ def describe_provenance(
     if loader and loader.first is not None:
         for_checkpoints["loader_state"] = zlib.crc32(serialize(loader.first))
     return provenance | for_checkpoints
-
-
-def _describe_settings(job: JobPlan) -> dict[str, str]:
-    """The options that shape the weights, apart from the optimizer's and those that must agree in a resumed run."""
-    recorded = job.algo.recorded()
-    options = {name: recorded[name] for name in ("clip_norm", "clip_value")} | job.algo.mode_options.recorded()
-    return {name: spell_value(mask(value, name)) for name, value in {**options, "ema": job.config.ema}.items()}
 
 
 def _describe_split(job: JobPlan, plan: TrainingDataPlan, data: DataFingerprint) -> dict[str, Any]:

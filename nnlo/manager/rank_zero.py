@@ -11,7 +11,6 @@ from typing import Protocol
 import torch
 from torch import nn
 
-from nnlo.adapter import adapter_of
 from nnlo.checkpoint.old_scores import review_old_scores, warn_of_fresh_starts
 from nnlo.checkpoint.restored import RestoredCheckpoint
 from nnlo.checkpoint.state import load_callback_states
@@ -27,6 +26,7 @@ from nnlo.manager.result import TrainedModel, save_result, watch_all_tensors
 from nnlo.manager.setup.instances import keep_trained_state, log_separate_states
 from nnlo.manager.setup.lightning import list_stand_ins
 from nnlo.manager.setup.own_model import collect_local_state
+from nnlo.manager.start_lines import find_script_rate
 from nnlo.model.local_state import LocalState
 from nnlo.reporting.advice import advise_on_reading, announce_server_wait
 from nnlo.reporting.files import OutputFiles
@@ -100,7 +100,8 @@ async def run_rank_zero(
     """
     with ExitStack() as stack:
         if job.config.tracking.track:
-            rate = _find_initial_rate(job, context)
+            rate = find_script_rate(job, context)
+            rate = job.base_rate(context.layout, context.optimized) if rate is None else rate
             tracking = TrackingCallback(job, history, context.provenance, reporting.files, rate)
             stack.enter_context(closing(tracking))
             reporting = replace(reporting, callbacks=[*reporting.callbacks, tracking])
@@ -123,7 +124,10 @@ async def _train(
     model = coordinator.validation.model.module
     for trainer in list_stand_ins(model):
         trainer.locate = partial(_locate_callbacks, coordinator, context.train_data)
-    callbacks.older_weights = _find_older_weights(coordinator, context)
+    # The callbacks' model gets the weights only at sync points, unless training updates it in place. A custom loop in
+    # mode allreduce does so, and leaves the parameters out of the layout.
+    if context.layout.numel and not coordinator.validation.validates_centre:
+        callbacks.older_weights = OlderWeights(model, f"evaluate and predict {job.kind.where_to_evaluate}")
     state.model = model
     state.span_trace = transport.trace
     state.recorder = coordinator.recorder
@@ -206,15 +210,6 @@ async def _train(
     state.recorder = None
 
 
-def _find_older_weights(coordinator: Coordinator, context: RankContext) -> OlderWeights | None:
-    """The callbacks' model if it gets the weights only at sync points; None if training updates it in place."""
-    # A custom loop in mode allreduce leaves the parameters out of the layout, since its own optimizer steps on them.
-    if coordinator.validation.validates_centre or not context.layout.numel:
-        return None
-    fix = f"evaluate and predict {coordinator.job.kind.where_to_evaluate}"
-    return OlderWeights(coordinator.validation.model.module, fix)
-
-
 def _locate_callbacks(coordinator: Coordinator, data: TrainingDataPlan) -> WorkerInfo:
     """The epoch that callbacks were last told of, and the step that training has reached."""
     place = data.locator.at(coordinator.job.schedule_epoch(coordinator.samples_done, data.samples))
@@ -231,15 +226,6 @@ def _warn_of_hazards(job: JobPlan, context: RankContext, history: History) -> No
         vector = torch.empty(context.layout.numel, dtype=context.layout.dtype, device="cpu")
         optimizer = job.optimizer.build(vector, context.optimized).optimizer
         warn_of_stale_momentum(job, optimizer, is_resumed=restored is not None)
-
-
-def _find_initial_rate(job: JobPlan, context: RankContext) -> float:
-    """The learning rate that the user has set, wherever that was; NaN if there is none."""
-    if job.kind.initial_rate is not None:
-        return job.kind.initial_rate
-    if schedule := adapter_of(context.module).find_rate_schedule(job):
-        return schedule(0)
-    return job.base_rate(context.layout, context.optimized)
 
 
 def _restore_callbacks(restored: RestoredCheckpoint, callbacks: Sequence[Callback], state: RunState) -> None:
@@ -346,9 +332,7 @@ async def _write_results(
             callbacks.on_train_end(history["epochs"][-1] if history["epochs"] else {})
     finally:
         history.update(warnings.recorded())
-        other_errors = []
-        if writer:
-            other_errors = writer.write_other_files(history, spans, failed)
+        other_errors = writer.write_other_files(history, spans, failed) if writer else []
         write_error: DataError | None = merge_write_errors([weights_error, *other_errors])
         is_only_copy = files and not files.selection.weights and coordinator.checkpointer.has_folder
         if is_only_copy and not failed:  # only the last checkpoint holds the weights

@@ -1,7 +1,7 @@
 """A manager's call as each rank executes it: an evaluation, a check of the data, or a training.
 
 A training takes the steps of `manager/setup/steps.py`, which calls the methods of `Session` for the steps that concern
-the process and its output files. `Session.run` then runs the rank's role.
+the process and its output files. `run_rank_zero` or `run_other_rank` then runs the rank's role.
 """
 
 from __future__ import annotations
@@ -93,8 +93,6 @@ class TrainingResult:
     """What rank 0 has after a training.
 
     Attributes:
-        history: The history.
-        plan: The exchange protocol that was used.
         epoch_batches: The batches of an epoch: one number for all workers, or one for each.
         layout: What the messages carried.
         job: The job as the set-up has adapted it.
@@ -148,13 +146,9 @@ class Session:
     """What the manager's methods `train`, `evaluate` and `check_data` do on every rank.
 
     Attributes:
-        world: The world in which the ranks run.
-        job: What the user has asked for.
-        train_list: The training files, as the user has named them.
-        val_list: The validation files, as the user has named them.
+        train_list: Like `val_list`, the files as the user has named them.
         settings: The settings in effect, as the history and a recorded run store them.
         state: What the training shares with its callbacks.
-        reporting: Where it reports to.
         signals: The signals that preempt the job.
         unused_optimizer: The warning that the mode does not use the model's optimizer; "" if none is due.
         with_downpour: Given the reason, returns the session of the same job with Downpour in place of shared batches.
@@ -203,19 +197,17 @@ class Session:
 
     async def run_rank_zero(self, transport: Transport, start: Start, ready: ReadyRank) -> TrainingResult:
         """Announce the training and run the role of rank 0, once that rank is set up."""
-        job, context, threads, scheduler_length, exports = ready
-        assignment = start.assignment
-        hosts = [host for host, _ in start.places]
-        announce_start(self.world, transport, job, context, self.settings["mode"], assignment)
+        job, context, _, scheduler_length, exports = ready
+        announce_start(self.world, transport, job, context, self.settings["mode"], start.assignment)
         if start.idle_reason and not job.has_server:
             announce(f"rank 0 computes no gradients, {start.idle_reason}", job.config.verbose)
         if self.unused_optimizer and not (job.scale and job.scale.takes_model_optimizer):
             LOG.warning("%s", self.unused_optimizer)
-        warn_of_crowded_servers(job.topology, hosts, transport.job_ranks)
+        warn_of_crowded_servers(job.topology, [host for host, _ in start.places], transport.job_ranks)
         if not context.resuming:
             check_scheduler(job, context.train_data, scheduler_length)
             check_optimizer_schedule(job, context.train_data, adapter_of(context.module).find_schedule_length(job))
-        history = self._begin_history(job, list(transport.peers), context, hosts, threads, assignment.devices)
+        history = self._begin_history(transport, start, ready)
         role = run_rank_zero(transport, job, context, self.state, replace(self.reporting, exports=exports), history)
         try:
             await (context.turn.run(role) if context.turn else role)
@@ -246,14 +238,11 @@ class Session:
         keep_trained_state(job, context, transport.id)
         LOG.info("done", extra=log_extra)
         await collect_local_state(transport, context.local_state)
+        is_worker = job.topology.nodes[transport.rank].role is Role.WORKER
         if job.config.training.worker_accuracy:
-            if job.topology.nodes[transport.rank].role is Role.WORKER:
-                metrics = await run_on_all(transport, partial(measure_worker, job, context))
-                await all_gather_object(transport, [str(transport.id), metrics])
-            else:
-                await raise_on_all(transport, None)
-                await all_gather_object(transport, None)
-        await self.reporting.observation.end(transport, job.topology.nodes[transport.rank].role is Role.WORKER)
+            metrics = await run_on_all(transport, lambda: measure_worker(job, context) if is_worker else None)
+            await all_gather_object(transport, [str(transport.id), metrics] if is_worker else None)
+        await self.reporting.observation.end(transport, is_worker)
         await all_gather_object(transport, [waited, context.warnings.redacted()])
         await raise_on_all(transport, None)
         await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=True)
@@ -293,9 +282,8 @@ class Session:
         if team:
             loan.callback(team.close)  # also if the job is refused before the team has begun
         if context.plan.is_in_place:
-            await run_on_all(
-                transport, partial(check_facts, job, {SHARED_MEMORY: not group or group.has_shared_memory})
-            )
+            facts = {SHARED_MEMORY: not group or group.has_shared_memory}
+            await run_on_all(transport, partial(check_facts, job, facts))
         return context.add(
             exchange_group=group,
             team=team,
@@ -383,11 +371,6 @@ class Session:
             files.overwrite = self.state.overwrite
             check_output_files(files, self.job.config.checkpoints)
 
-    def keep_model_for_test(self, transport: Transport, module: nn.Module) -> None:
-        """If a test follows the training, leave the model to that test."""
-        if self.state.to_test and (transport.rank == 0 or self.world.hosts_coordinator):
-            self.state.to_test.module = module
-
     def check_callbacks(self, job: JobPlan, context: RankContext) -> None:
         """Raise OptionsError if a callback or `--keep-best` follows a metric that the run does not measure."""
         CallbackList(self.reporting.callbacks).check(measured_names(job, context))
@@ -418,15 +401,9 @@ class Session:
             header[FOLLOWS_BATCHES] = True
         return header | fingerprint(job, context.layout, context.train_data, context.provenance, as_earlier=True)
 
-    def _begin_history(
-        self,
-        job: JobPlan,
-        peers: list[int],
-        context: RankContext,
-        hosts: list[str],
-        threads: list[int],
-        devices: list[str],
-    ) -> History:
+    def _begin_history(self, transport: Transport, start: Start, ready: ReadyRank) -> History:
+        job, context = ready.job, ready.context
+        hosts = [host for host, _ in start.places]
         files = self.reporting.files
         arguments = {**self.job.config.arguments, **self.settings, **job.algo.recorded()}
         arguments |= job.kind.describe_arguments()
@@ -440,11 +417,11 @@ class Session:
             trial=files.trial_name if files else None,
             arguments=arguments,
             **job.seeds.recorded(),
-            seeds=seeds_by_purpose(job.seeds.training, peers, self.job.topology.rank_with_one_server),
+            seeds=seeds_by_purpose(job.seeds.training, list(transport.peers), self.job.topology.rank_with_one_server),
             ranks=len(hosts),
             hosts=hosts,
-            threads=threads,
-            devices=devices,
+            threads=ready.threads,
+            devices=start.assignment.devices,
             parameters=context.optimized.layout.numel + context.layout.sharded,
             train_data=describe_file_list(self.train_list),
             val_data=describe_file_list(self.val_list),

@@ -30,11 +30,12 @@ def announce_start(
 ) -> None:
     """Log the lines on rank 0. They read what the set-up has built, and call no optimizer function of the user's."""
     data = context.train_data
+    fixed = f"fixed micro-batches, so BatchNorm and padding see {job.config.ranks.micro_batch} samples at a time"
     first_line = [
         _describe_model(job, context),
         _describe_ranks(world, job),
         describe_global_batch(job, data),
-        _describe_fixed_micro_batches(job),
+        fixed if job.config.ranks.fixed_micro_batches else "",
         job.loss_rule.summary,
         job.kind.describe_length() if job.kind.describe_length else describe_epoch_steps(job, data),
         describe_missing_overlap(transport, job, context),
@@ -73,12 +74,6 @@ def _describe_ranks(world: World, job: JobPlan) -> str:
         return f"{job.topology.size - 1} ranks, which all train"
     ranks = job.topology.describe(job.has_master, all_train=False)
     return f"{ranks} on the virtual clock, so times and speeds are simulated" if has_virtual_clock(world) else ranks
-
-
-def _describe_fixed_micro_batches(job: JobPlan) -> str:
-    if not job.config.ranks.fixed_micro_batches:
-        return ""
-    return f"fixed micro-batches, so BatchNorm and padding see {job.config.ranks.micro_batch} samples at a time"
 
 
 def _describe_mode(world: World, job: JobPlan, mode: str) -> str:
@@ -124,13 +119,19 @@ def _describe_rate(job: JobPlan, context: RankContext) -> str:
     return f"learning rate {rate:g}"
 
 
+def find_script_rate(job: JobPlan, context: RankContext) -> float | None:
+    """The first learning rate if a custom loop's optimizer or a schedule of Keras sets it; else None."""
+    if job.kind.initial_rate is not None:
+        return job.kind.initial_rate
+    schedule = adapter_of(context.module).find_rate_schedule(job)
+    return schedule(0) if schedule else None
+
+
 def _find_rate(job: JobPlan, context: RankContext) -> float:
     """The first group's rate, before any schedule; NaN if the optimizer has none."""
     model = context.optimized
-    if job.kind.initial_rate is not None:
-        return job.kind.initial_rate
-    if schedule := adapter_of(context.module).find_rate_schedule(job):
-        return schedule(0)
+    if (rate := find_script_rate(job, context)) is not None:
+        return rate
     if isinstance(model.optimizers, OptimizerSet):
         return model.optimizers.lr
     if model.optimizer_name:

@@ -94,13 +94,10 @@ def has_balanced_weights(job: JobPlan) -> bool:
 
 
 async def resolve_weights(transport: Transport, job: JobPlan, module: nn.Module, is_replicated: bool = False) -> Loss:
-    """Return the loss with the weights of classes and samples, the same on every rank.
+    """Return the loss with the weights of classes and samples, the same on every rank. The model stays as it is.
 
-    Args:
-        transport: all ranks of the job.
-        job: the job, with its files. An evaluation reads the training data only for balanced class weights.
-        module: its model, which stays as it is.
-        is_replicated: whether every worker makes all batches, so that each process has to read all labels.
+    An evaluation reads the training data only for balanced class weights. If the data `is_replicated`, every worker
+    makes all batches, so each process has to read all labels.
 
     Raises:
         OptionsError: on every rank, if the weights do not fit the model.
@@ -118,9 +115,8 @@ async def resolve_weights(transport: Transport, job: JobPlan, module: nn.Module,
         index, _ = await index_training_data(transport, job, data, warns=False)
         await run_on_all(transport, partial(require_samples, index, 1, flag))
     sample = await read_on_all(transport, partial(_read_sample, data, index))
-    forms, elements = await run_on_all(
-        transport, partial(_inspect_labels, job, module, loss, sample, transport.rank == 0)
-    )
+    inspect = partial(_inspect_labels, job, module, loss, sample, warns=transport.rank == 0)
+    forms, elements = await run_on_all(transport, inspect)
     counting_ranks = transport.size
     if index is None or is_replicated:
         counting_ranks = 1
@@ -202,10 +198,7 @@ def _read_batch_labels(
         batches = data.checked_batches()
     for x, y in batches:
         if count_batch(x, y):
-            if y is None:
-                yield split_labels(module, x)[1]
-            else:
-                yield y
+            yield split_labels(module, x)[1] if y is None else y
 
 
 def _own_file_labels(

@@ -58,9 +58,8 @@ def read_export_inputs(job: JobPlan, module: nn.Module) -> ExampleCall | None:
     """The call that the user's `export_inputs` describes; None if there is none. Raises OptionsError."""
     builder = job.builder
     given = builder.export_inputs
-    what, file = (
-        (builder.source.what, builder.source.file) if isinstance(builder, ModelPytorch) else (builder.name, None)
-    )
+    source = builder.source if isinstance(builder, ModelPytorch) else None
+    what, file = (source.what, source.file) if source else (builder.name, None)
     if callable(given):
         with RngState(), user_code(what, file):  # noise that is drawn for an export must not change the training
             given = given(module)

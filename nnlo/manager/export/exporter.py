@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -48,7 +48,12 @@ def make_exporter(
     reader, files = (job.val_data, job.val_files) if job.val_files else (job.data, job.train_files)
     left_out = []
     if isinstance(reader, H5Data):
-        left_out = _list_preprocessing(reader, files, has_get_features=bool(source and source.get_features))
+        name = reader.features_name
+        if reader.features_spec.adaptor:
+            origin = "get_features()" if source and source.get_features else "features_name"
+            left_out.append(f"the function for '{name}' in {origin}")
+        if files and not reader.whole_files and _is_packed(reader, files[0]):
+            left_out.append(f"the unpacking of '{name}' by its scale_factor, add_offset or _Unsigned")
     elif source and _has_feature_function(source):  # --predict applies it, even after a training on other data
         left_out = ["the function in get_features()"]
     if source and source.predict_step and job.builder.export_inputs is None:  # which says what an export takes
@@ -90,17 +95,6 @@ def _has_feature_function(source: ModelSpec) -> bool:
     with suppress(OptionsError):  # the job does not depend on get_features(), so a fault in it must not end the job
         return ArraySpec.of(source.features, FEATURES_FLAG).adaptor is not None
     return False
-
-
-def _list_preprocessing(reader: H5Data, files: Sequence[str], has_get_features: bool) -> list[str]:
-    """The steps by which a reader changes the stored features."""
-    steps = []
-    name = reader.features_name
-    if reader.features_spec.adaptor:
-        steps.append(f"the function for '{name}' in {'get_features()' if has_get_features else 'features_name'}")
-    if files and not reader.whole_files and _is_packed(reader, files[0]):
-        steps.append(f"the unpacking of '{name}' by its scale_factor, add_offset or _Unsigned")
-    return steps
 
 
 def _is_packed(reader: H5Data, file: str) -> bool:

@@ -63,7 +63,6 @@ class OrderChoices:
     """The orders for the training files of a job.
 
     Attributes:
-        job: The job.
         source: The samples of this rank.
         index: Those of all ranks.
         chunk_rows: The rows in a chunk of each file; 0 if it is loaded whole.

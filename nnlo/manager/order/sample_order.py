@@ -148,16 +148,16 @@ async def _mix(
     if source.largest_part <= source.buffer and not was_buffered:
         return replace(plan, order=_WHOLE)
     batch = source.data.batch_size
-    sample_bytes = _stored_bytes(source, context.layout.input_dtype)
+    dtype = context.layout.input_dtype
+    sample_bytes = sum(array[:1].size * storage_dtype(array.dtype, dtype).itemsize for array in source.sample.arrays)
     nbytes = source.largest_part * sample_bytes
     stays_in_memory = can_keep_all(nbytes) or source.largest_part <= KEPT_WINDOWS * source.capacity
     has_own_parts = len(plan.epoch_batches) > 1
     # A worker's own part may have grown since, and a full batch may have had a larger buffer.
     stays_whole = stored is not None and stored.name == _WHOLE and not (has_own_parts or job.data.is_full_batch)
     if (stays_in_memory or stays_whole) and job.config.data.shuffle_buffer is None and not was_buffered:
-        whole = WindowShuffle(
-            source.index.samples, batch, source.index.samples, source.order.seed, source.order.drop_last
-        )
+        samples = source.index.samples
+        whole = WindowShuffle(samples, batch, samples, source.order.seed, source.order.drop_last)
         rows = await _count_rows_in_order(transport, source, source.capacity)
         make_loader = partial(IndexedLoader, source.data, source.index, whole, rows_per_read=rows)
         return replace(plan, make_loader=make_loader, order=_WHOLE)
@@ -212,8 +212,11 @@ async def _choose_by_labels(
         if skews[choice] <= choice.level.tolerance:
             break
     choice = min(skews, key=skews.__getitem__)
-    if len(skews) == 1 and (longer := await _try_longer_stretches(transport, job, context, choices, choice)):
-        return longer
+    if len(skews) == 1:  # longer stretches are faster, unless the samples may be sorted in a way that would harm
+        for longer in _list_longer_stretches(job, context, choices, choice):
+            skew = await _measure_skew(transport, job, context, choices.build(longer), longer.level.stretches)
+            if skew <= longer.level.tolerance:
+                return longer
     fix = f"store the samples in smaller {'files' if choices.source.data.whole_files else 'chunks'}"
     cuts_units = choice.level.reads > 1 and choices.unit > max(1, choice.window // choice.level.stretches)
     if skews[choice] > HARMFUL_SKEW:
@@ -222,17 +225,6 @@ async def _choose_by_labels(
         reads = estimate_reads(choices, choice)
         LOG.info("--train-data: sorted samples are read about %.1f times to mix them; to read faster, %s", reads, fix)
     return choice
-
-
-async def _try_longer_stretches(
-    transport: Transport, job: JobPlan, context: RankContext, choices: OrderChoices, usual: OrderChoice
-) -> OrderChoice | None:
-    """Return the `usual` order with longer stretches, unless the samples may be sorted in a way that would harm."""
-    for longer in _list_longer_stretches(job, context, choices, usual):
-        skew = await _measure_skew(transport, job, context, choices.build(longer), longer.level.stretches)
-        if skew <= longer.level.tolerance:
-            return longer
-    return None
 
 
 def _list_longer_stretches(
@@ -253,11 +245,6 @@ async def _count_rows_in_order(transport: Transport, source: FileSource, usual: 
     """Return how many consecutive samples to read at once: the `usual` number, or more for large chunks."""
     least = await run_on_all(transport, partial(count_least_window, source.data, source.index, source.sample))
     return max(usual, least)
-
-
-def _stored_bytes(source: FileSource, dtype: torch.dtype) -> int:
-    """Return the number of bytes that one sample takes in the shuffle buffer."""
-    return sum(array[:1].size * storage_dtype(array.dtype, dtype).itemsize for array in source.sample.arrays)
 
 
 async def _share_chunk_rows(transport: Transport, source: FileSource) -> dict[str, int]:

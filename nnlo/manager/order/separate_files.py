@@ -33,10 +33,7 @@ _NAMED_FILES = 5
 class _Files:
     """The files of one list, with where their rows are stored. A file is opened only when that matters.
 
-    Args:
-        names: The files.
-        reader: What reads them.
-        plain: Files that are known to store all their values themselves, each with its result of `identify_file`.
+    `plain` has the files that are known to store all their values themselves, each with its result of `identify_file`.
     """
 
     def __init__(self, names: Sequence[str], reader: Data, plain: _Identities | None = None) -> None:

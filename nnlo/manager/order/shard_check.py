@@ -27,7 +27,9 @@ def check_shards(job: JobPlan, plan: ExchangePlan, data: TrainingDataPlan) -> No
     if plan.pattern is Pattern.COLLECTIVE and job.algorithm.worker_optimizer and plan.sync_every >= max(shards):
         return  # FedAvg as published: each round is one pass over every shard
     cycling = _advise_cycling(job, plan)
-    if _are_too_unequal(shards, plan.sync_every):
+    rounds = [math.ceil(batches / plan.sync_every) for batches in shards]
+    # A difference of one round may come from a single sample.
+    if max(rounds) - min(rounds) > 1 and sum(rounds) < _LEAST_BUSY * max(rounds) * len(rounds):
         LOG.warning(
             "--data-split %s gives the workers %d to %d batches in an epoch, so those with the most train on alone, "
             "and the model leans towards their data: give %s",
@@ -56,12 +58,6 @@ def _count_worker_batches(job: JobPlan, plan: ExchangePlan, data: TrainingDataPl
         return [data.batches]
     shares = (even_share(data.batches, worker, workers) for worker in range(workers))
     return [stop - first for first, stop in shares if stop > first]
-
-
-def _are_too_unequal(shards: list[int], sync_every: int) -> bool:
-    """Whether the workers miss too many rounds. A difference of one round may come from a single sample."""
-    rounds = [math.ceil(batches / sync_every) for batches in shards]
-    return max(rounds) - min(rounds) > 1 and sum(rounds) < _LEAST_BUSY * max(rounds) * len(rounds)
 
 
 def _advise_cycling(job: JobPlan, plan: ExchangePlan) -> str:
