@@ -26,8 +26,6 @@ def find_data_lists(data: DataArguments, source: ModelSpec, splits: bool, evalua
     is ready for the model.
 
     Args:
-        data: The data options.
-        source: The model.
         splits: Whether a part of the training data is for validation, so that only a given validation list is used.
         evaluates: Whether the run only evaluates, and so needs no training list.
 
@@ -46,7 +44,13 @@ def find_data_lists(data: DataArguments, source: ModelSpec, splits: bool, evalua
     candidates = source.data_sets if data.data is None else [data.data]
     name = ready(candidates)
     if name is None:
-        raise _no_data_error(source, data.data, "--val-data" if evaluates and not splits else "--train-data")
+        flag = "--val-data" if evaluates and not splits else "--train-data"
+        if not candidates:
+            raise OptionsError(f"model '{source.name}' comes without data: name a list of HDF5 files ({flag})")
+        missing = f"{' or '.join(candidates)} is not there: make it with GetData {candidates[0]} --source FOLDER"
+        if data.data is None:
+            raise OptionsError(f"no {flag}, and {missing}, or name a list of HDF5 files")
+        raise OptionsError(f"--data {missing}")
     lists = prepare_for_run(name)
     if launched_rank() == 0:
         why = "no --train-data: " if data.data is None else ""
@@ -58,17 +62,6 @@ def find_data_lists(data: DataArguments, source: ModelSpec, splits: bool, evalua
             LOG.info("%sevaluating on %s (%s)", why, name, lists.test_list)
     val_list = None if splits else lists.test_list
     return lists.train_list, val_list, preparers[name].suits
-
-
-def _no_data_error(source: ModelSpec, chosen: str | None, flag: str) -> OptionsError:
-    """The error if the data set of --data, `chosen`, is not at hand or, without that flag, none of the model's is."""
-    names = source.data_sets if chosen is None else [chosen]
-    if not names:
-        return OptionsError(f"model '{source.name}' comes without data: name a list of HDF5 files ({flag})")
-    missing = f"{' or '.join(names)} is not there: make it with GetData {names[0]} --source FOLDER"
-    if chosen is None:
-        return OptionsError(f"no {flag}, and {missing}, or name a list of HDF5 files")
-    return OptionsError(f"--data {missing}")
 
 
 def find_val_names(layers: Sequence[Values]) -> Values:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 from typing import Any
 
 from nnlo.algos import MODES
@@ -169,15 +168,11 @@ def _advise_workers(used: OptimizerSpec, wanted: OptimizerSpec, options: Values)
     elif has_rate(options) or "elastic_momentum" in options or settings.items() <= used.settings.items():
         return ""
     flags = f"--worker-optimizer {wanted.name}"
-    if settings:
-        flags += f" {_format_settings(settings)}"
-    return f"to use them, give {flags}"
-
-
-def _format_settings(settings: Mapping[str, Any]) -> str:
     if any(isinstance(value, list | tuple) for value in settings.values()):  # commas would separate settings
-        return f"--worker-optimizer-params '{json.dumps(settings, default=str)}'"
-    return format_option("worker_optimizer_params", settings)
+        flags += f" --worker-optimizer-params '{json.dumps(settings, default=str)}'"
+    elif settings:
+        flags += f" {format_option('worker_optimizer_params', settings)}"
+    return f"to use them, give {flags}"
 
 
 def _advise_gem(used: GemOptions, wanted: OptimizerSpec) -> str:

@@ -20,14 +20,8 @@ from nnlo.training.config.ranks import RanksArguments
 def take_device_early(comm: Any, layers: Sequence[Mapping[str, Any]]) -> str:
     """Make the device current that the set-up will assign to this rank, and return it. All ranks of `comm` call this.
 
-    The manager cannot do that, since its options can be checked only once the optimizer is known.
-
-    Args:
-        comm: The communicator of the training.
-        layers: Its options, as in `ResolvedConfig`.
-
-    Raises:
-        OptionsError: On every rank, if there are too few ranks or GPUs.
+    The manager cannot do that, since its options, the `layers` of a `ResolvedConfig`, can be checked only once the
+    optimizer is known. Raises OptionsError on every rank if there are too few ranks or GPUs.
     """
     options = ChainMap(*map(dict, layers))
     master_trains = options.get("master_trains", bool(options.get("split_batches")))

@@ -60,15 +60,6 @@ def _agree_on_trained_loss(model: nn.Module, comm: Any) -> TrainedLoss:
     return own if len(set(records)) == 1 else TrainedLoss(*records[0][:2])
 
 
-def _select_trained_loss(trained: TrainedLoss) -> Values:
-    """The keyword by which `evaluate` scores as the training did. Raises OptionsError if the user's code is missing."""
-    if trained.function is not None:
-        return {trained.keyword: trained.function}
-    if trained.is_users:
-        raise trained.make_error("give evaluate() a loss to score by, as loss=, or a step(model, batch), as step=")
-    return {"loss": trained.name} if trained.kind is LossKind.NAMED else {}
-
-
 def score_model(model: nn.Module, data: Any, keywords: Values, comm: Any, seeds: JobSeeds) -> dict[str, float]:
     """Return the scores of `data`; `seeds` apply without the keyword `seed`. Raises OptionsError."""
     if unknown := sorted(keywords.keys() - {*EVALUATION_OPTIONS, *_OTHER_KEYWORDS}):
@@ -79,7 +70,12 @@ def score_model(model: nn.Module, data: Any, keywords: Values, comm: Any, seeds:
     trained = None
     if values.get("loss") is None and values.get("step") is None:
         trained = _agree_on_trained_loss(model, comm)
-        values = {**values, **_select_trained_loss(trained)}
+        if trained.function is not None:
+            values = {**values, trained.keyword: trained.function}
+        elif trained.is_users:
+            raise trained.make_error("give evaluate() a loss to score by, as loss=, or a step(model, batch), as step=")
+        elif trained.kind is LossKind.NAMED:
+            values = {**values, "loss": trained.name}
     try:
         manager = _build_manager(model, data, values, comm, trained)
         if keywords.get("seed") is None:

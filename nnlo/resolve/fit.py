@@ -134,18 +134,9 @@ def with_objects(resolved: ResolvedConfig, options: Values) -> ResolvedConfig:
 def build_fit_manager(
     option_set: OptionSet, options: Values, model: nn.Module, data: tuple[Any, Any], comm: Any, **changes: Any
 ) -> MPIManager:
-    """Build the manager that trains `model` itself.
+    """Build the manager that trains `model` itself on the training and validation `data`. Raises OptionsError.
 
-    Args:
-        option_set: Declares the options.
-        options: The result of `check_keywords`.
-        model: The result of `check_model`.
-        data: The training and the validation data.
-        comm: The communicator to train on.
-        **changes: Arguments of `MPIManager` that override the options.
-
-    Raises:
-        OptionsError: If the options cannot work.
+    `options` is the result of `check_keywords`, and `changes` are arguments of `MPIManager` that override them.
     """
     # On virtual ranks, rank 0 does not train.
     has_several_virtual_workers = isinstance(comm, VirtualWorld) and comm.size > 2

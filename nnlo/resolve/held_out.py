@@ -46,32 +46,14 @@ T = TypeVar("T")
 #: The options of a training that also say how to evaluate.
 _EVALUATION_OPTIONS = {
     *(name for section in (ModelArguments, DataArguments, DataLoadingArguments) for name in option_names(section)),
-    *(
-        "seed",
-        "micro_batch",
-        "device",
-        "deterministic",
-        "amp",
-        "evaluate",
-        "weights",
-        "restore",
-        "checkpoint",
-        "share_validation",
-        "stall_timeout",
-    ),
+    *("seed", "micro_batch", "device", "deterministic", "amp", "evaluate", "weights", "restore", "checkpoint"),
+    *("share_validation", "stall_timeout"),
 } - {"train_split", "data_split", "shuffle", "shuffle_buffer", "shuffle_shards", "drop_last", "cycle_data"}
 
 
 @dataclass(frozen=True)
 class HeldOutFiles:
-    """The test data of a command.
-
-    Attributes:
-        option_set: Declares the options.
-        options: The options of the training, with `test_data`.
-        resolved: Its model and data.
-        workers: The workers of the training.
-    """
+    """The test data of a command, with the `options`, the model, the data and the `workers` of its training."""
 
     option_set: OptionSet
     options: Values
@@ -131,11 +113,7 @@ class HeldOutFiles:
         self._build_manager(comm).check_data()
 
     def score(self, comm: Any) -> dict[str, float] | None:
-        """Score the weights of --evaluate; all ranks of `comm` call this.
-
-        Returns:
-            {"loss": ..., "acc": ...} on rank 0; None elsewhere.
-        """
+        """Return {"loss": ..., "acc": ...} for the weights of --evaluate, on rank 0. All ranks of `comm` call this."""
         return _evaluate(self._build_manager(comm))
 
     def score_trained(self, training: MPIManager, trained: TrainedModel, comm: Any) -> dict[str, float] | None:
@@ -166,7 +144,8 @@ class HeldOutFiles:
         """
         further: dict[str, Any] = {"evaluate": weights} if isinstance(weights, Path) else {}
         if comm is not None:
-            further |= self._select_options("wait", "transport", "max_gpus") | {"share_validation": True}
+            further |= {name: self.options[name] for name in ("wait", "transport", "max_gpus") if name in self.options}
+            further["share_validation"] = True
         manager = self._build_manager(comm, None, **further)
         manager.close()  # it stays unused if another rank cannot build its own
         manager.signals = SignalCatcher(signals)
@@ -176,9 +155,6 @@ class HeldOutFiles:
         if not isinstance(weights, Path):
             manager.model = build_model(JobPlan.of(manager.job)) if weights is None else weights
         return manager
-
-    def _select_options(self, *names: str) -> dict[str, Any]:
-        return {name: self.options[name] for name in names if name in self.options}
 
 
 def may_lose_ranks() -> bool:
@@ -203,7 +179,6 @@ def score_in_job(
     """Score the test data after a training or a search; returns the scores on rank 0. All ranks of the job call this.
 
     Args:
-        comm: All ranks of the job.
         build: Builds the manager for `comm`, or for None if rank 0 scores alone.
         is_shared: Whether all ranks are to take part, if they can.
         obstacle: Why they cannot, if this rank knows a reason.

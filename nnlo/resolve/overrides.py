@@ -23,8 +23,16 @@ def log_overrides(option_set: OptionSet, resolved: ResolvedConfig) -> None:
     """On rank 0, log a line for each thing of a model file that a flag, or the file's own `Data`, replaces."""
     if launched_rank() != 0:
         return
-    for line in describe_overrides(option_set, resolved):
-        LOG.info("%s", line)
+    if not resolved.source.is_ready_made:  # those are meant to be used with flags
+        overrides = [
+            *_find_training_data(resolved),
+            *_find_validation_data(resolved),
+            *_find_reader_settings(resolved),
+            *_find_functions(resolved),
+            *_find_defaults(option_set, resolved),
+        ]
+        for name, what in overrides:
+            LOG.info("%s", f"{flag_of(name)} replaces {what} of {resolved.source.what}")
     if isinstance(resolved.train_set, Data) and resolved.train_list is not None:
         for name in ("get_features", "get_labels"):
             if getattr(resolved.source, name):
@@ -33,21 +41,6 @@ def log_overrides(option_set: OptionSet, resolved: ResolvedConfig) -> None:
                     name,
                     type(resolved.train_set).__name__,
                 )
-
-
-def describe_overrides(option_set: OptionSet, resolved: ResolvedConfig) -> list[str]:
-    """A line for each thing of a model file that a flag replaces. Ready-made models are meant to be used with flags."""
-    source = resolved.source
-    if source.is_ready_made:
-        return []
-    overrides = [
-        *_find_training_data(resolved),
-        *_find_validation_data(resolved),
-        *_find_reader_settings(resolved),
-        *_find_functions(resolved),
-        *_find_defaults(option_set, resolved),
-    ]
-    return [f"{flag_of(name)} replaces {what} of {source.what}" for name, what in overrides]
 
 
 def _first_given(options: Values, *names: str) -> str | None:

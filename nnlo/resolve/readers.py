@@ -78,9 +78,6 @@ def find_datasets(
     """The training and the validation data of get_datasets(), with the files for a `Data` that reads files.
 
     Args:
-        data: The data options.
-        source: The model.
-        seed: The seed of the run.
         splits: Whether a part of the training data is for validation.
         evaluates: Whether there is only an evaluation, for which the training's `Data` needs no files of its own.
 
@@ -243,9 +240,7 @@ def find_prediction_reader(source: ModelSpec, files: FileList, seed: int) -> Dat
 def require_training_inputs(source: ModelSpec, provenance: Mapping[str, Any]) -> None:
     """Raises OptionsError if the features of HDF5 files, as they are stored, may be unlike the training's inputs.
 
-    Args:
-        source: The model, whose get_datasets() returns no `Data` that reads files.
-        provenance: What the weights say of their training.
+    It is for a model whose get_datasets() returns no `Data` that reads files. `provenance` is that of its weights.
     """
     if source.get_datasets is None or source.is_ready_made or source.get_features or source.predict_step:
         return
@@ -266,12 +261,9 @@ def find_shared_datasets(train: H5Data, val: H5Data, files: FileList) -> list[st
 
 
 def configure_reader(reader: Data, options: Mapping[str, Any], warns: bool) -> Data:
-    """A copy of a `Data` that reads files, with the options that the user has given in place of its settings.
+    """A copy of a `Data` that reads files, with the checked `options` of the user in place of its settings.
 
-    Args:
-        reader: The user's object.
-        options: The checked options.
-        warns: Whether this rank logs the options that have no effect.
+    With `warns`, this rank logs the options that have no effect.
     """
     if isinstance(reader, H5Data):
         reader = reader.with_hdf5_options(options)

@@ -125,12 +125,8 @@ class StoredModel(ModelPytorch):
 def make_builder(comm: Any, source: ModelSpec, options: Mapping[str, Any], params: Mapping[str, Any]) -> StoredModel:
     """The builder of the model that the user's options ask for.
 
-    Args:
-        comm: The communicator, for the builder.
-        source: The model file.
-        options: The options that the user has given.
-        params: The arguments of get_model(). For --predict and --evaluate, those that are stored with the weights
-            replace all that the user has not given.
+    `params` are the arguments of get_model(). For --predict and --evaluate, those that are stored with the weights
+    replace all that the user has not given.
 
     Raises:
         OptionsError, DataError: If there should be a checkpoint to take the weights from, and there is none.

@@ -109,26 +109,20 @@ _RECORDED: tuple[type[Options], ...] = (
 
 
 def training_sections() -> list[type[Options]]:
-    """The classes that declare the options of a training, in the order of the help."""
+    """The classes that declare the options of a training, in the order of the help. Raises OptionsError."""
     modes = [MODES[name].options for name in MODES]
     inputs = [ModelArguments, WeightsArguments, DataArguments, ScoreArguments, DataLoadingArguments]
     method = [TrainingArguments, OptimizerArguments, ScheduleArguments]
     runtime = [RanksArguments, DeviceArguments, FaultToleranceArguments, CheckpointArguments, ReplayArguments]
     outputs = [OutputArguments, MonitoringArguments, TrackingArguments, CallbackArguments]
     other_programs = [LegacyArguments, ForeignArguments]
-    _check_names_of_modes([*inputs, *method, *runtime, *outputs, *other_programs])
-    return [*inputs, *method, *SHARED, *modes, *runtime, *outputs, *other_programs]
-
-
-def _check_names_of_modes(sections: Sequence[type[Options]]) -> None:
-    """Raise OptionsError if a custom mode declares an option of `sections`, since one value would set both."""
-    taken = set(option_aliases()).union(*map(option_names, sections))
-    for mode in MODES:
-        options = MODES[mode].options
-        if clashes := sorted(taken & option_names(options)):
+    taken = set(option_aliases()).union(*map(option_names, [*inputs, *method, *runtime, *outputs, *other_programs]))
+    for mode, options in zip(MODES, modes, strict=True):
+        if clashes := sorted(taken & option_names(options)):  # one value would set both
             raise OptionsError(
                 f"mode '{mode}' declares {clashes[0]}, which is an option of nnlo: rename it in {options.__name__}"
             )
+    return [*inputs, *method, *SHARED, *modes, *runtime, *outputs, *other_programs]
 
 
 def training_options() -> OptionSet:
@@ -141,7 +135,6 @@ class ResolvedConfig:
     """What to train: the model, its data, and the options in layers, of which earlier ones take precedence.
 
     Attributes:
-        dataset_defaults: The default options of the data set.
         train_set: The training data if they are no files, or the user's `Data` that reads `train_list`.
         val_set: The same for validation. Without it, `val_list` is read like `train_list`.
         algo_objects: Arguments of `Algo` that take the place of options.
@@ -243,12 +236,7 @@ class ResolvedConfig:
         return self.source.training_step is not None or self.source.validation_step is not None
 
     def sample_keys(self, warns: bool, names: Values | None = None) -> SampleKeys:
-        """The names for the parts of data that are no files.
-
-        Args:
-            warns: Whether this rank logs that the names are unused.
-            names: Names that take the place of the options.
-        """
+        """The names for the parts of data that are no files, by `names` or the options; `warns` if they are unused."""
         has_files = self.train_list is not None or self.val_list is not None
         options = ChainMap(dict(names or {}), *map(dict, self.layers))
         return SampleKeys.of(options, may_name_files=has_files, has_step=self._has_step, warns=warns)
@@ -407,8 +395,6 @@ def build_manager(
 
     Args:
         option_set: Checks the model's defaults.
-        user_options: The options that the user has given.
-        comm: The communicator to train on.
         resolved: The model and its data, if the options do not name them.
         is_batch_searched: Whether this is a trial whose batch size is meant to replace that of a DataLoader.
         search_val_batch: As in `Job`.

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from nnlo import combinations as terms
-from nnlo.algos import MODES, Algorithm, Mode, Pattern, ServerAlgorithm
+from nnlo.algos import MODES, Algorithm, Pattern, ServerAlgorithm
 from nnlo.algos.worker_optimizer import WorkerOptimizerOptions
 from nnlo.combinations import Facts, check_rules, describe_option
 from nnlo.errors import OptionsError
@@ -122,7 +122,9 @@ class Algo:
         mode_options: Options | None = None,
         **options: Any,
     ) -> None:
-        self.validate_every = _read_validate_every(validate_every)
+        if isinstance(validate_every, float) and 1 <= validate_every < math.inf:  # NNLO's scripts give samples / batch
+            validate_every = math.ceil(validate_every)
+        self.validate_every = TrainingArguments.from_keywords(validate_every=validate_every).validate_every
         self._is_mode_given = mode is not None
         #: What has named Downpour, in words that can follow "because of"; "" unless `mode` was left to nnlo.
         self.downpour_reason = ""
@@ -143,9 +145,17 @@ class Algo:
         self.unused_optimizer = ""
 
         self._divide_settings(optimizer, options, mode_options)
-        self._build_loss_and_metrics(
-            loss, metrics, step, validation_step, output_kind, class_axis, class_weights, ignore_label
-        )
+
+        plain_loss = get_loss(loss)
+        model = ModelArguments.from_keywords(output_kind=output_kind, class_axis=class_axis)
+        batch_step = replace(plain_loss.step, training=step, validation=validation_step)
+        batch_step = replace(batch_step, output_kind=model.output_kind, class_axis=model.class_axis)
+        self.loss = plain_loss.with_step(batch_step)
+        self.weighting = Weighting.of(False, class_weights, ignore_label)
+        self.has_default_metrics = metrics is None
+        default_metrics = ("acc",) if self.loss.classifies else ()
+        self.metrics = get_metrics(default_metrics if metrics is None else metrics, self.loss)
+
         self._build_algorithm_and_optimizer(amp, clip_norm, clip_value, fused)
 
     def _divide_settings(
@@ -180,29 +190,6 @@ class Algo:
         self._given_optimizer: GivenOptimizer | None = given
         self._given_settings = options
 
-    def _build_loss_and_metrics(
-        self,
-        loss: str | Callable[..., Any] | None,
-        metrics: Sequence[Any] | Mapping[str, Any] | None,
-        step: StepFunction | None,
-        validation_step: StepFunction | None,
-        output_kind: str | None,
-        class_axis: int | None,
-        class_weights: Any,
-        ignore_label: int | None,
-    ) -> None:
-        """Set what is computed for each batch: `loss`, which includes the user's steps, `weighting` and `metrics`."""
-        plain_loss = get_loss(loss)
-        model = ModelArguments.from_keywords(output_kind=output_kind, class_axis=class_axis)
-        batch_step = replace(plain_loss.step, training=step, validation=validation_step)
-        batch_step = replace(batch_step, output_kind=model.output_kind, class_axis=model.class_axis)
-        self.loss = plain_loss.with_step(batch_step)
-        self.weighting = Weighting.of(False, class_weights, ignore_label)
-
-        self.has_default_metrics = metrics is None
-        default_metrics = ("acc",) if self.loss.classifies else ()
-        self.metrics = get_metrics(default_metrics if metrics is None else metrics, self.loss)
-
     def _build_algorithm_and_optimizer(
         self, amp: str | None, clip_norm: float | None, clip_value: float | None, fused: bool
     ) -> None:
@@ -233,7 +220,11 @@ class Algo:
         given = self._given_optimizer
         if given is None:
             raise OptionsError(f"--mode {self.mode} needs an optimizer: choose one of {', '.join(OPTIMIZERS)}")
-        defaults = _optimizer_defaults(MODES[self.mode], given, self._given_settings)
+        of_mode = MODES[self.mode].defaults
+        is_modes_optimizer = not callable(given) and str(given).lower() == of_mode.get("optimizer")
+        defaults = {}
+        if is_modes_optimizer and "learning_rate" not in self._given_settings:
+            defaults = {name: value for name, value in of_mode.items() if name in ("lr", "momentum")}
         try:
             return OptimizerSpec.of(given, defaults | self._given_settings, fused, self._clip)
         except OptionsError as error:  # an unknown keyword may have been meant for the mode
@@ -380,9 +371,7 @@ class Algo:
     def auto_scale(self, has_scheduler: bool, has_warmup: bool) -> AutoScale | None:
         """Return what `--scale auto` may fit to the number of workers; None if nothing is to be scaled.
 
-        Args:
-            has_scheduler: Whether the user gives a scheduler, which then sets the learning rate.
-            has_warmup: Whether the user gives a warm-up, so that nnlo adds none.
+        A scheduler of the user's sets the learning rate. Beside a warm-up of the user's, nnlo adds none.
         """
         if self._scale == "off":
             return None
@@ -407,13 +396,6 @@ class Algo:
         }
 
 
-def _read_validate_every(batches: float | None) -> int | None:
-    """Return `validate_every` as a checked integer. NNLO's scripts give samples / batch, which is rounded up."""
-    if isinstance(batches, float) and 1 <= batches < math.inf:
-        batches = math.ceil(batches)
-    return TrainingArguments.from_keywords(validate_every=batches).validate_every
-
-
 def _is_default(optimizer: object) -> bool:
     """Whether the argument `optimizer` was omitted or None. An "adam" that the user has written is a choice."""
     return optimizer is DEFAULT_OPTIMIZER or optimizer is None
@@ -432,14 +414,6 @@ def _changed_options(options: Options | None) -> dict[str, Any]:
         return {}
     values = ((field, getattr(options, field.name)) for field in fields_of(type(options)))
     return {field.name: value for field, value in values if value not in (field.default, {})}
-
-
-def _optimizer_defaults(mode: Mode, optimizer: GivenOptimizer, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the mode's `lr` and `momentum` if `optimizer` is the mode's default and `learning_rate` is not given."""
-    is_modes_optimizer = not callable(optimizer) and str(optimizer).lower() == mode.defaults.get("optimizer")
-    if not is_modes_optimizer or "learning_rate" in settings:
-        return {}
-    return {name: value for name, value in mode.defaults.items() if name in ("lr", "momentum")}
 
 
 def _join_flags(names: Sequence[str]) -> str:

@@ -126,7 +126,8 @@ class BestWeightsRestorer(ScoreKeeper):
             self._state = dict(saved)
         elif has_epochs:
             fault = f"the checkpoint has no best weights by {self._monitor.name}, so only later epochs count"
-            kept = keep_earlier_best(self._list_final_files() if saved else [])
+            files = self.manager.files  # where a finished run has written its best weights, and this run will too
+            kept = keep_earlier_best([*files.weights, files.keras] if saved and files else [])
             is_unexpected = saved or self.manager.job.config.training.restore_best_weights
             (LOG.warning if is_unexpected else LOG.info)("%s: %s", FLAG, "; ".join([fault, *kept]))
         saved.clear()
@@ -140,11 +141,6 @@ class BestWeightsRestorer(ScoreKeeper):
     def _load(self, model: nn.Module) -> None:
         write_encoded_extra(model, self._state["extra"])
         write_changed_tensors(model, self._state["tensors"])
-
-    def _list_final_files(self) -> list[Path]:
-        """Where a finished run has written its best weights, and this run will write its own."""
-        files = self.manager.files
-        return [*files.weights, files.keras] if files else []
 
     def on_test_end(self, logs: Logs) -> None:
         if self._monitor.is_validation_metric:

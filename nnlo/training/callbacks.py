@@ -261,37 +261,35 @@ class CallbackList:
     @property
     def may_change_epochs(self) -> bool:
         """Whether any callback may change the optimizer or the model around a validation."""
-        changing = filter(_may_change_training, self.callbacks)
-        return any(_has_hook(callback, hook) for callback in changing for hook in _VALIDATION_HOOKS)
+        return self._has_any(_may_change_training, *_VALIDATION_HOOKS)
 
     @property
     def may_change_steps(self) -> bool:
         """Whether any callback may change the optimizer or the model after each update."""
-        changing = filter(_may_change_training, self.callbacks)
-        return any(_has_hook(callback, "on_train_batch_end") for callback in changing)
+        return self._has_any(_may_change_training, "on_train_batch_end")
 
     @property
     def may_read_step_rates(self) -> bool:
         """Whether any callback may look at the optimizer or the scheduler between two steps."""
-        reading = filter(_may_save_optimizer, self.callbacks)
-        return self.may_change_steps or any(_has_hook(callback, hook) for callback in reading for hook in _STEP_HOOKS)
+        return self.may_change_steps or self._has_any(_may_save_optimizer, *_STEP_HOOKS)
 
     @property
     def may_change_result(self) -> bool:
         """Whether any callback may change the model after the training."""
-        changing = (callback for callback in self.callbacks if _is_users(callback) or callback.changes_training)
-        return any(_has_hook(callback, "on_train_end") for callback in changing)
+        return self._has_any(lambda callback: _is_users(callback) or callback.changes_training, "on_train_end")
 
     @property
     def may_save_epochs(self) -> bool:
         """Whether any callback may save the optimizer's state around a validation."""
-        saving = filter(_may_save_optimizer, self.callbacks)
-        return any(_has_hook(callback, hook) for callback in saving for hook in _VALIDATION_HOOKS)
+        return self._has_any(_may_save_optimizer, *_VALIDATION_HOOKS)
 
     @property
     def may_save_result(self) -> bool:
         """Whether any callback may save the optimizer's state after the training."""
-        return any(_has_hook(callback, "on_train_end") for callback in filter(_may_save_optimizer, self.callbacks))
+        return self._has_any(_may_save_optimizer, "on_train_end")
+
+    def _has_any(self, counts: Callable[[Callback], object], *hooks: str) -> bool:
+        return any(_has_hook(callback, hook) for callback in filter(counts, self.callbacks) for hook in hooks)
 
     def set_manager(self, manager: Any) -> None:
         for callback in self.callbacks:
@@ -452,7 +450,6 @@ class OutputCallback(Callback):
         """Reserve `path` for this callback.
 
         Args:
-            path: The file or folder.
             subject: What an error message begins with, such as the flag.
             advice: What the message advises if the path exists.
 

@@ -45,14 +45,7 @@ def settle_mode(config: RunConfig, algo: Algo, facts: Facts) -> tuple[RunConfig,
     """Return the settings with `split_batches` True or False, and the algorithm to train with.
 
     The algorithm's mode stays open if nothing has asked for shared batches, since the set-up may yet need Downpour.
-
-    Args:
-        config: The settings as they were given.
-        algo: The algorithm as it was given.
-        facts: What is known of the data and the ranks.
-
-    Raises:
-        OptionsError: If the options do not fit the mode.
+    `facts` are what is known of the data and the ranks. Raises OptionsError if the options do not fit the mode.
     """
     if config.ranks.split_batches:
         return config, algo.with_split_batches()

@@ -44,7 +44,6 @@ class Job:
     before the run begins. Attributes that `MPIManager` or `Algo` has as arguments mean the same as there.
 
     Attributes:
-        config: The options.
         val_data: Reads the validation files; it is the object `data` itself only if the user has given none.
         has_default_metrics: The user has named no metrics, so a step or a model with a loss of its own has none.
         is_optimizer_chosen: The user or the model file has named the optimizer.

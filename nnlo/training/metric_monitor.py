@@ -16,12 +16,7 @@ _DEFAULT_STEP = BatchStep()
 
 
 class MeasuredNames(list[str]):
-    """The names of the losses and metrics that a run measures, as in histories.
-
-    Args:
-        metrics: The run's metrics.
-        validates: Whether it has validation data.
-        step: Its step, whose further numbers are measured too.
+    """The names of the losses and metrics that a run measures, with its step's further numbers, as in histories.
 
     Attributes:
         metrics: The metrics, by their names without val_.
@@ -62,16 +57,9 @@ def check_mode(mode: str | None, flag: str) -> None:
 
 
 def make_monitor(name: str, mode: str | None, measured: Collection[str], flag: str) -> MetricMonitor:
-    """Create the monitor of a loss or metric.
+    """Create the monitor of the loss or metric that the user has named by `flag`.
 
-    Args:
-        name: Its name, as the user wrote it.
-        mode: "min" or "max"; None if the kind of metric determines it.
-        measured: The names of all that are measured.
-        flag: The option to name in an error.
-
-    Raises:
-        OptionsError: If it is not measured, or if its kind does not determine the mode.
+    Raises OptionsError if it is not among the `measured`, or if `mode` is None and its kind does not determine it.
     """
     canonical_name = resolve_metric_name(name, measured, flag)
     return MetricMonitor(canonical_name, mode or infer_mode(canonical_name, flag, measured))
@@ -104,9 +92,7 @@ def known_mode(name: str, measured: Collection[str] = ()) -> str | None:
         return measured.modes[kind]
     if kind in METRICS:
         return METRICS[kind].mode
-    if kind == "loss":
-        return "min"
-    return None
+    return "min" if kind == "loss" else None
 
 
 def declared_mode(name: str, measured: Collection[str]) -> str | None:

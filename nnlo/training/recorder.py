@@ -128,12 +128,7 @@ class EpochRecorder:
     def record_update(self, worker: int, samples: int, sums: Sequence[float], delay: int, busy_seconds: float) -> None:
         """Count an update that was applied. Steps are counted separately, since one may combine several updates.
 
-        Args:
-            worker: Who computed it.
-            samples: The samples that it was computed from.
-            sums: The loss and each metric, summed over these.
-            delay: Its staleness, in steps of the centre weights.
-            busy_seconds: The time that the worker computed for it.
+        `sums` has the loss and each metric, summed over the `samples`. `delay` is the staleness in steps of the centre.
         """
         tally = self._totals_by_worker[worker]
         tally.samples += samples

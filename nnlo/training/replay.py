@@ -64,7 +64,10 @@ class RecordedRunWriter:
         self._codes = array("H")
         with catch_write_errors(path):
             path.parent.mkdir(parents=True, exist_ok=True)
-            _rotate_file(path)
+            if path.is_file():  # a job that resumes leaves several records
+                names = (path.with_name(f"{path.name}.{number}") for number in count(1))
+                free = next(name for name in names if not name.exists())
+                LOG.info("%s: the earlier recorded run is now %s", path, path.rename(free))
             self._file: BinaryIO = path.open("wb")
             self._file.write(json.dumps({_FORMAT_KEY: FORMAT, **about}).encode() + b"\n")
             self._file.flush()
@@ -90,15 +93,6 @@ class RecordedRunWriter:
             self._file.write(self._codes.tobytes())
             self._file.flush()
         self._codes = array("H")
-
-
-def _rotate_file(path: Path) -> None:
-    """Rename a file, if there is one, to PATH.1 or the next free number: a job that resumes leaves several."""
-    if path.is_file():
-        free = next(
-            candidate for number in count(1) if not (candidate := path.with_name(f"{path.name}.{number}")).exists()
-        )
-        LOG.info("%s: the earlier recorded run is now %s", path, path.rename(free))
 
 
 def flatten_settings(settings: Mapping[str, Any]) -> dict[str, Any]:

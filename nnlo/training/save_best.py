@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import shutil
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -99,7 +99,13 @@ class SaveBest(OutputCallback, ScoreKeeper):
         for path, saved_path in zip(self._paths, state.get("files", ()), strict=False):
             self._take_over(Path(saved_path), path)
         if not (math.isnan(self.best) or all(path.exists() for path in self.weights)):
-            self._warn_of_lost_files(state.get("files") or self._paths)
+            pairs = zip(self.weights, state.get("files") or self._paths, strict=False)
+            names = " and ".join(Path(saved_path).name for path, saved_path in pairs if not path.exists())
+            LOG.warning(
+                "%s: the best weights so far (%s %.6g, in epoch %.4g) are gone, so only later epochs count: to keep "
+                "them, bring %s along with the checkpoints, into the folder %s",
+                _FLAG, self._monitor.name, self.best, self.epoch, names, self.manager.files.folder.absolute(),
+            )  # fmt: skip
             self.best = math.nan
             self.epoch = math.nan
 
@@ -121,20 +127,6 @@ class SaveBest(OutputCallback, ScoreKeeper):
             return
         with atomic_write(path) as scratch:
             shutil.copyfile(source, scratch)
-
-    def _warn_of_lost_files(self, saved_paths: Sequence[str | Path]) -> None:
-        pairs = zip(self.weights, saved_paths, strict=False)
-        names = [Path(saved_path).name for path, saved_path in pairs if not path.exists()]
-        LOG.warning(
-            "%s: the best weights so far (%s %.6g, in epoch %.4g) are gone, so only later epochs count: to keep them, "
-            "bring %s along with the checkpoints, into the folder %s",
-            _FLAG,
-            self._monitor.name,
-            self.best,
-            self.epoch,
-            " and ".join(names),
-            self.manager.files.folder.absolute(),
-        )
 
     def describe_rule(self) -> ScoreRule:
         return ScoreRule.of(type(self).__name__, self._monitor.name, self._monitor.mode, self._paths)
@@ -167,16 +159,13 @@ class SaveBest(OutputCallback, ScoreKeeper):
     def on_train_end(self, logs: Logs) -> None:
         if math.isfinite(self.epoch):
             LOG.info("best %s %.6g, in epoch %.4g", self._monitor.name, self.best, self.epoch)
-            self._remove_outdated()
+            # Until the training is complete, a checkpoint may need the best weights of interrupted jobs.
+            if _has_final_weights(self.manager.files.prefix) and not self.has_failed:
+                for prefix in self._interrupted:
+                    for path in self._paths:
+                        remove_if_possible(Path(f"{prefix}_best{path.suffix}"))
         elif self._has_value and not self._has_finite_value:
             LOG.warning("%s: %s was never a finite number, so no weights were saved", _FLAG, self._monitor.name)
-
-    def _remove_outdated(self) -> None:
-        """Delete the best weights of interrupted jobs. Until the training is complete, a checkpoint may need them."""
-        if _has_final_weights(self.manager.files.prefix) and not self.has_failed:
-            for prefix in self._interrupted:
-                for path in self._paths:
-                    remove_if_possible(Path(f"{prefix}_best{path.suffix}"))
 
     def _save_if_best(self, logs: Logs) -> None:
         value = logs[self._monitor.name]

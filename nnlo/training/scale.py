@@ -91,9 +91,7 @@ class AutoScale:
     """The request to scale a run.
 
     Attributes:
-        mode: The mode.
-        options: Its options.
-        given: Those of them that the user has set.
+        given: The `options` of the mode that the user has set.
         is_explicit: Whether the user has asked for it.
         warms_up: False if the user has set the warm-up.
         keeps_rate: Whether the rate is the user's and is not to be scaled.

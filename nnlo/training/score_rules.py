@@ -152,8 +152,6 @@ def match_rules(
     """Pair the rules of a resumed run with the saved rules of the same names, the closest pairs first.
 
     Args:
-        rules: Those of the resumed run.
-        saved: Those of its checkpoint.
         shared_names: The result of `find_shared_names` for the callbacks of `rules`.
 
     Returns:

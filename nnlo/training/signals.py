@@ -91,13 +91,6 @@ def _die_of(number: int) -> None:
     signal.raise_signal(number)
 
 
-def _list_watched_signals() -> list[signal.Signals]:
-    watched = [number for number in PREEMPTION_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
-    if not _script_uses_alarm():
-        watched += list_time_limit_signals()
-    return watched
-
-
 def _has_default_handler(number: signal.Signals) -> bool:
     return signal.getsignal(number) in (signal.SIG_DFL, signal.default_int_handler, _ignore_copy, hold_signal)
 
@@ -159,7 +152,9 @@ class SignalCatcher:
         self._is_preempted = False
         self._is_entered = True
         if self._parent is None and threading.current_thread() is threading.main_thread():
-            watched = _list_watched_signals()
+            watched = [number for number in PREEMPTION_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
+            if not _script_uses_alarm():
+                watched += list_time_limit_signals()
             if self.keeps_handlers:
                 watched = list(filter(_has_default_handler, watched))
             self._native_handlers = {number: _save_native_handler(number) for number in watched}

@@ -26,8 +26,7 @@ def drop_inapplicable(options: Mapping[str, Any], explicit: Mapping[str, Any], v
     """The options without those that the run's choices leave without effect.
 
     Args:
-        options: All options of the run.
-        explicit: Those that the user has given for this run. They are kept, to be refused later.
+        explicit: The options that the user has given for this run. They are kept, to be refused later.
         varied: Choices of which the user has given several values; what they do not read is always dropped.
     """
     kept = dict(options)
@@ -39,11 +38,9 @@ def drop_inapplicable(options: Mapping[str, Any], explicit: Mapping[str, Any], v
 
 
 def warn_of_dropped_optimizer(options: Mapping[str, Any], kept: Mapping[str, Any]) -> None:
-    """Warn if a run of a search or an experiment loses the optimizer or the rate that was given for all runs.
+    """Warn if a run of a search or an experiment loses the optimizer or the rate in the `options` for all runs.
 
-    Args:
-        options: What the user has given for all runs.
-        kept: The options of this run. There is no warning if they set the steps of its mode in another way.
+    There is no warning if the options that it has `kept` set the steps of its mode in another way.
     """
     dropped = [name for name in ("optimizer", "lr") if name in options and name not in kept]
     mode = find_mode(kept)

@@ -418,14 +418,8 @@ def check_mode_options(mode: str, names: Iterable[str]) -> None:
         if not MODES[mode].needs_optimizer and name in optimizer_names():
             instead = MODES[mode].instead.get(name)
             advice = f"give {instead}, or drop it" if instead else "drop it"
-            raise OptionsError(
-                f"{flag_of(name)} is not read by --mode {mode}, but by {', '.join(_modes_with_optimizer())}: {advice}"
-            )
-
-
-def _modes_with_optimizer() -> list[str]:
-    """The modes that apply --optimizer."""
-    return [name for name in MODES if MODES[name].needs_optimizer]
+            readers = ", ".join(other for other in MODES if MODES[other].needs_optimizer)
+            raise OptionsError(f"{flag_of(name)} is not read by --mode {mode}, but by {readers}: {advice}")
 
 
 def optimizer_names() -> set[str]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from functools import partial, wraps
+from functools import wraps
 from typing import ParamSpec
 
 from nnlo.algos import MODES
@@ -70,11 +70,7 @@ _ADVICE = {
 
 def name_manager_keywords(manager_class: type) -> AbstractContextManager[None]:
     """A context in which the log names the keywords of `manager_class` and `Algo`."""
-    return spell_messages(partial(_spell, manager_class))
-
-
-def _spell(manager_class: type, message: str) -> str:
-    return spell_flags(message, _list_keywords(manager_class)) if "--" in message else message
+    return spell_messages(lambda text: spell_flags(text, _list_keywords(manager_class)) if "--" in text else text)
 
 
 def _list_keywords(manager_class: type) -> Keywords:

@@ -135,20 +135,7 @@ class RanksArguments(Options):
         return self.fixed_shares if len(self.fixed_shares) == workers else (1,) * workers
 
     def recorded(self) -> dict[str, Any]:
-        omitted = {
-            ("split_batches", None),
-            ("split_batches", False),
-            ("batch_shares", None),
-            ("sample_sizes", None),
-            ("gather_loss", None),
-            ("sync_batchnorm", None),
-            ("collate_whole", False),
-            ("micro_batch", None),
-            ("fixed_micro_batches", False),
-            ("share_validation", None),
-            ("master_trains", None),
-            ("master_trains", False),
-            ("n_servers", 1),
-            ("collective_backend", "auto"),
-        }
-        return {name: value for name, value in super().recorded().items() if (name, value) not in omitted}
+        switches = ("split_batches", "master_trains", "collate_whole", "fixed_micro_batches")
+        omitted = {("n_servers", 1), ("collective_backend", "auto"), *((name, False) for name in switches)}
+        given = ((name, value) for name, value in super().recorded().items() if value is not None)
+        return {name: value for name, value in given if (name, value) not in omitted}

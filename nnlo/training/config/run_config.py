@@ -68,17 +68,13 @@ class RunConfig:
         folder: The output folder; None to write no files.
         train_split: The share of the samples to train on, or the fold to validate on.
         sample_sizes: The sizes of the training samples, or the name of their dataset in the files.
-        schedule: The learning rate schedule.
-        warmup_steps: The steps of a warm-up before it, or below 1 their share of all steps.
+        warmup_steps: The steps of a warm-up before the `schedule`, or below 1 their share of all steps.
         has_warmup: Whether the user has set its warm-up, even to 0.
         scheduler: A function from the optimizer to a scheduler of torch's.
         scheduler_interval: When the scheduler is stepped; None to let the set-up choose.
         ema: The decay of the weights' moving average.
-        rules: The stopping rules.
         exports: The formats to export the model in.
-        callbacks: The user's callbacks.
         start_timeout: The seconds that a backend of torch.distributed may take to start.
-        verbose: Whether to show progress.
         is_trial: Whether the run is a trial of a search.
         scored_set: What messages call the data that are scored.
         delay: A function from a rank's number to the extra seconds for its next batch.

@@ -24,8 +24,7 @@ class ScoredFiles(NamedTuple):
     """Files whose samples are scored as held out, and so must not be trained on.
 
     Attributes:
-        words: How the user has named them.
-        files: The files.
+        words: How the user has named the `files`.
         reader: What reads them; None if they are read like the training files.
     """
 
