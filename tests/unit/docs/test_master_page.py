@@ -17,18 +17,22 @@ from nnlo.training.config.run_config import OPTION_NAMES
 PAGE = (Path(__file__).parents[3] / "docs" / "howto" / "master.md").read_text()
 ROW = re.compile(r"^\| `(--[a-z-]+)` \| `(\w+)` \| `(\w+)\((\w+)=\)` \|$", re.MULTILINE)
 ROWS = ROW.findall(PAGE)
+OF_ALGO = re.findall(r"`(\w+)`", PAGE.partition("\n`Algo` takes ")[2].partition("\n")[0])
 MODE_OF = {field.name: mode for mode in MODES for field in fields_of(MODES[mode].options)}
 
 
 def test_the_flags_and_the_keywords_of_fit_exist():
     table = PAGE.partition("\n## Flags and keywords\n")[2]
-    assert len(ROWS) == table.count("\n| `") > 10
+    assert len(ROWS) == table.count("\n| `") > 4
     options = {
         flag: action.dest for action in TrainingDriver.command().parser._actions for flag in action.option_strings
     }
     for flag, of_fit, _, _ in ROWS:
         assert options[flag] == of_fit
         assert of_fit in FitKeywords.__annotations__
+    for keyword in OF_ALGO:
+        assert options["--" + keyword.replace("_", "-")] == keyword
+        assert keyword in FitKeywords.__annotations__
 
 
 def test_the_table_has_every_keyword_that_the_manager_spells_otherwise():
@@ -38,19 +42,16 @@ def test_the_table_has_every_keyword_that_the_manager_spells_otherwise():
 
 def test_each_class_takes_its_keywords():
     for _, of_fit, owner, keyword in ROWS:
-        if owner == "Algo" and keyword in MODE_OF:
-            continue  # the next test gives these
-        if keyword == "lr":
-            assert Algo("adam", lr=0.5).chosen == {"lr": 0.5}
-            continue
-        kind = {"Algo": Algo, "H5Data": H5Data, "MPIManager": MPIManager}[owner]
+        kind = {"H5Data": H5Data, "MPIManager": MPIManager}[owner]
         assert keyword in inspect.signature(kind).parameters
         assert keyword == of_fit or of_fit not in inspect.signature(MPIManager).parameters
+    assert set(OF_ALGO) - set(MODE_OF) - set(inspect.signature(Algo).parameters) == {"lr"}
+    assert Algo("adam", lr=0.5).chosen == {"lr": 0.5}
 
 
 def test_algo_takes_the_settings_of_the_modes():
     values = {"synchronous": True, "sync_every": 4, "staleness": "inverse", "compress": "bf16"}
-    assert {keyword for _, _, owner, keyword in ROWS if owner == "Algo" and keyword in MODE_OF} == set(values)
+    assert set(OF_ALGO) & set(MODE_OF) == set(values)
     for keyword, value in values.items():
         assert getattr(Algo(**{keyword: value}).mode_options, keyword) == value
 
