@@ -12,15 +12,13 @@ from functools import partial
 from typing import Any, Protocol
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from nnlo.errors import OptionsError
-from nnlo.logs import LOG, warn_once
+from nnlo.logs import warn_once
 
 #: One tensor, or a list of tensors for several inputs or outputs.
 Tensors = Tensor | Sequence[Tensor]
-#: What users call the parameter of a loss that gets the labels.
-_LABEL_NAMES = ("y_true", "ytrue", "true", "truth", "label", "labels", "target", "targets")
 
 LABELS_ADVICE = "change the model's last layer, the labels (--labels-name) or --loss"
 #: How far the sum of probabilities may be from 1, after smoothing, clipping or rounding.
@@ -82,27 +80,10 @@ def pair_outputs(output: Tensors, target: Tensors) -> list[tuple[Tensor, Tensor]
 
 def with_output_first(function: Callable[..., Any]) -> Callable[..., Any]:
     """A metric as a function of (output, labels), also if it begins with `y_true`, as in scikit-learn and Keras."""
-    if _list_parameters(function)[:1] == ["y_true"]:
-        return partial(_call_with_labels_first, function)
-    return function
-
-
-def warn_of_labels_first(name: str, loss: Callable[..., Any]) -> None:
-    """Warn if the names of a loss function's parameters suggest that it expects the labels before the output."""
-    names = _list_parameters(loss.forward if isinstance(loss, nn.Module) else loss)[:2]
-    if len(names) == 2 and names[0] in _LABEL_NAMES and names[1] not in _LABEL_NAMES:
-        LOG.warning(
-            "loss '%s' is written as (%s, %s), but nnlo calls it with (output, labels): swap its parameters, or give "
-            "it to a Keras model's compile()",
-            name,
-            *names,
-        )
-
-
-def _list_parameters(function: Callable[..., Any]) -> list[str]:
     with suppress(TypeError, ValueError):  # built-in functions have no signature
-        return list(inspect.signature(function).parameters)
-    return []
+        if list(inspect.signature(function).parameters)[:1] == ["y_true"]:
+            return partial(_call_with_labels_first, function)
+    return function
 
 
 def _call_with_labels_first(function: Callable[..., Any], output: Any, labels: Any) -> Any:
@@ -187,8 +168,8 @@ class DefaultLossLabels(ClassLabels):
     """Labels for the cross entropy that nobody asked for, which would train nonsense on the targets of other tasks.
 
     Of labels of the output's shape, a row is refused if it is negative, or if its two largest values cannot both be
-    probabilities. Other rows that add up to neither 1 nor 0, such as a teacher's top k, get a warning. So does a
-    single row with several classes in a later batch, which is not worth the end of a training.
+    probabilities. Other rows pass, such as a teacher's top k. So does a single row with several classes in a later
+    batch, which is not worth the end of a training.
     """
 
     def prepare(self, output: Tensor, target: Tensor) -> Tensor:
@@ -204,18 +185,16 @@ class DefaultLossLabels(ClassLabels):
 
     def _check_rows(self, target: Tensor, tolerated: int) -> None:
         rows = target.detach().float()
-        fault = "are neither classes nor probabilities that add up to 1, as the default loss needs"
-        fix = (
-            "give --loss mse for a regression, binary_crossentropy for several labels per sample, or "
-            "categorical_crossentropy if that is meant"
-        )
         is_negative = bool((rows < -0.01).any())
         axes = (1, -1)  # `check_class_axis` reports classes on the last axis
         if not is_negative and any(_adds_up(rows, axis) for axis in axes):
             return
         if is_negative or _count_multilabel_rows(rows) > tolerated:
-            raise OptionsError(f"labels {format_shapes(target)} {fault}: {fix}")
-        warn_once(f"some labels {fault}: {fix}")
+            raise OptionsError(
+                f"labels {format_shapes(target)} are neither classes nor probabilities that add up to 1, as the "
+                "default loss needs: give --loss mse for a regression, binary_crossentropy for several labels per "
+                "sample, or categorical_crossentropy if that is meant"
+            )
 
 
 class UnknownLossLabels(ClassLabels):

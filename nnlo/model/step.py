@@ -10,7 +10,6 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.errors import DataError
-from nnlo.logs import LOG
 from nnlo.model.batch_step import BatchWeight, Criterion, StepResult, check_same_entries
 from nnlo.model.global_batch.divisors import DivisorRecorder
 from nnlo.model.global_batch.same_random import restart_step
@@ -353,29 +352,10 @@ def sum_names(loss: Loss, metrics: Sequence[Metric]) -> tuple[str, ...]:
     return names + ("state",) * (loss.step.tracker.size if loss.step.tracker else 0)
 
 
-def enter_training_mode(module: nn.Module, warns: bool = False) -> None:
-    """Call `train()` if a module overrides it, which it may do to keep parts of the model in eval mode.
-
-    With `warns`, name the outermost submodules that were in eval mode, and say which mode they are trained in.
-    """
-    arrived: list[str] = []
-    for name, owner in module.named_modules():
-        if warns and module.training and not owner.training and not (arrived and name.startswith(f"{arrived[-1]}.")):
-            arrived.append(name)
+def enter_training_mode(module: nn.Module) -> None:
+    """Call `train()` if a module overrides it, which it may do to keep parts of the model in eval mode."""
     if any(getattr(submodule.train, "__func__", None) is not nn.Module.train for submodule in module.modules()):
         module.train()
-    if staying := [name for name in arrived if not module.get_submodule(name).training]:
-        LOG.warning(
-            "submodules in eval mode, in which they stay, without dropout or new BatchNorm statistics: %s: unless that"
-            " is meant, call model.train() before returning the model",
-            ", ".join(staying),
-        )
-    if switched := [name for name in arrived if name not in staying]:
-        LOG.warning(
-            "submodules in eval mode, which are put in training mode: %s: to keep them in eval mode, override the"
-            " model's train()",
-            ", ".join(switched),
-        )
 
 
 @contextmanager

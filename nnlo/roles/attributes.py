@@ -4,7 +4,7 @@ Callbacks run on rank 0 alone, so a change that stayed there would silently have
 therefore lists the values that it can reach from these objects before and after the hooks. Plain values that differ
 (numbers, texts, and lists of them) go to the workers by their paths, such as "model.dropout.p". The first name
 in a path is its root. Any other difference ends the job, and so does a change of the dataset, whose batches are read
-ahead. A change of a logger or a cache gets at most a warning, since the training need not depend on it.
+ahead. A change of a logger or a cache stays on rank 0, since the training need not depend on it.
 
 A long container is compared only roughly, until a hook is seen to change it. From then on it counts as one plain value.
 The state of a metric of torchmetrics is each rank's own, so workers repeat only its `reset()`.
@@ -24,7 +24,6 @@ from torch import Tensor
 
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.errors import TrainingError
-from nnlo.logs import LOG
 from nnlo.model import Loss
 from nnlo.model.inspect.settings import HOOK, assign_setting, find_setting, is_plain, list_settings
 from nnlo.model.inspect.uses import record_assignments, record_calls
@@ -170,7 +169,6 @@ class AttributeWatcher:
         self._encoders: defaultdict[str, GrowingEncoder] = defaultdict(GrowingEncoder)
         self._last: dict[str, _Value] | None = None  # the values after the previous hooks
         self._volatile: set[str] = set()  # what changes without a hook, such as a cache or a counter of calls
-        self._logs: set[str] = set()  # the loggers and caches that have been warned of
         self._unsent: tuple[str, ...] = ()  # the starts of the paths in loggers that workers lack
         self.changes: dict[str, str] = {}
         self.has_unsent_changes = False
@@ -227,20 +225,17 @@ class AttributeWatcher:
             is_cache |= f".{HOOK}" in path and not new.is_plain  # such as a list of activations
             is_volatile = not self._volatile.isdisjoint((path, path.rpartition(".")[0]))
             if (is_cache or is_volatile) and (called or root in _DATA_ROOTS or path not in self._last):
-                # Such a change is not sent. It gets a warning if the value looks like a setting all the same: a private
-                # number that only hooks change, or a value that an earlier hook has set.
-                was_set = new.is_plain and old is not None and old.member.value is not None
-                if was_set and not is_volatile and root not in (*_DATA_ROOTS, *self._shared):
-                    self._refuse(path, "name it without the leading _", log=str(new.member.key))
-                elif path in self.changes and root not in self._shared:
-                    self._refuse(path, "set it in a hook that does not run the model", log=path)
                 self._volatile.add(path)
                 self._note_unsent(path)
             elif text := self._encode_long(new, old):
                 self._send(path, text)
                 sent_whole += (f"{path}.",)
             elif obstacle := self._find_obstacle(root, new.can_replace(old)):
-                self._refuse(path, obstacle, new.member.writer or _find_records(path, before))
+                if not (new.member.writer or _adds_record(path, before)):
+                    raise _refusal(path, obstacle)
+                self._note_unsent(path)
+                # Workers lack the logger's object at `path`, so they could not follow a later change within it either.
+                self._unsent = tuple({*self._unsent, f"{path}."})
             elif new.can_replace(old):  # otherwise the object is shared, and the workers have the change already
                 self._send(path, new.state)
         if sent_whole:
@@ -316,23 +311,6 @@ class AttributeWatcher:
             return None
         return "only numbers, strings and lists of them reach the workers: set a value of these types"
 
-    def _refuse(self, path: str, obstacle: str, log: str) -> None:
-        """Raise TrainingError for a change that workers cannot follow, or warn if it is one of a logger or a cache.
-
-        Args:
-            path: What has changed.
-            obstacle: Why workers cannot follow, and the fix.
-            log: The name of the logger or cache that the change belongs to, which is warned of once; else empty.
-        """
-        if not log:
-            raise _refusal(path, obstacle)
-        if log not in self._logs:
-            LOG.warning("a callback has changed '%s' on rank 0 alone. If training depends on it: %s", path, obstacle)
-        self._logs.add(log)
-        self._note_unsent(path)
-        # Workers lack the object at `path`, so they could not follow a later change within it either.
-        self._unsent = tuple({*self._unsent, f"{path}."})
-
 
 def _json_of(change: str) -> str:
     """An entry of `AttributeWatcher.changes` without its serial number."""
@@ -355,8 +333,8 @@ def _find(roots: Mapping[str, Any], path: str) -> tuple[Any, Any, Any]:
         raise _refusal(path, "only rank 0 has that object: create it on every rank, before training") from None
 
 
-def _find_records(path: str, before: Mapping[str, _Value]) -> str:
-    """The path of a logger's list of records, if the change at `path` has added one; else empty.
+def _adds_record(path: str, before: Mapping[str, _Value]) -> bool:
+    """Whether the change at `path` has added to a logger's list of records.
 
     A logger that writes to no file is known only by this habit: it appends dicts to a list. A list of a module or of
     another callable does not count, since its `forward` or `__call__` may read the list.
@@ -364,9 +342,8 @@ def _find_records(path: str, before: Mapping[str, _Value]) -> str:
     if old := before.get(path) or before.get(path.rpartition(".")[0]):
         _, owner, _, rows, _ = old.member
         has_grown = isinstance(rows, list) and rows and f"{old.member.path}.{len(rows) - 1}" not in before
-        if has_grown and isinstance(rows[-1], dict) and not callable(owner):
-            return old.member.path
-    return ""
+        return bool(has_grown) and isinstance(rows[-1], dict) and not callable(owner)
+    return False
 
 
 def _list_removed(before: Mapping[str, _Value], after: Mapping[str, _Value]) -> dict[str, _Value]:
@@ -377,7 +354,7 @@ def _list_removed(before: Mapping[str, _Value], after: Mapping[str, _Value]) -> 
         parent = after.get(path.removesuffix(f".{member.key}"))
         is_setting = before[path].is_plain or callable(member.value)
         if is_setting and parent and not parent.is_plain and member.key not in list_settings(path, parent.member.value):
-            if parent.long_size:  # it has only grown out of sight, which gets a logger's warning
+            if parent.long_size:  # it has only grown out of sight, which counts as a logger's change
                 member = member._replace(writer=parent.member.path)
             removed[path] = _Value(member, _REMOVED)
     return removed

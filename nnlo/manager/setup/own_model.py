@@ -51,7 +51,7 @@ def build_model(job: JobPlan) -> nn.Module:
     return module
 
 
-async def borrow_model(transport: Transport, job: JobPlan, loan: ExitStack, warns_of_modes: bool = True) -> nn.Module:
+async def borrow_model(transport: Transport, job: JobPlan, loan: ExitStack) -> nn.Module:
     """Build and return this rank's model. Closing `loan` gives its parameters their own memory back.
 
     Every rank must call this. A worker that runs in the process of rank 0 shares rank 0's model.
@@ -75,7 +75,7 @@ async def borrow_model(transport: Transport, job: JobPlan, loan: ExitStack, warn
     note_built_buffers(module)
     loan.callback(adapter_of(module).place_optimizer_state)  # which runs after `give_back`
     loan.callback(BorrowedModel(module).give_back)
-    enter_training_mode(module, warns=rank == 0 and warns_of_modes)
+    enter_training_mode(module)
     return module
 
 

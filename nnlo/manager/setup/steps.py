@@ -61,7 +61,6 @@ from nnlo.manager.setup.whole import apply_whole, follow_data, watch_batch_axis
 from nnlo.manager.weighting import resolve_weights
 from nnlo.model.inspect.old_views import OldViews
 from nnlo.model.inspect.state import SavedState
-from nnlo.model.labels import warn_of_labels_first
 from nnlo.observer import Observer
 from nnlo.roles.context import RankContext
 from nnlo.roles.peers.route import choose_route
@@ -183,7 +182,7 @@ async def set_up(
 
     # 3. Build the model, and move it to its device.
     with if_slow("building the model, and moving it to its device"):
-        module = await borrow_model(transport, job, loan, warns_of_modes=is_fit)
+        module = await borrow_model(transport, job, loan)
         old_views = OldViews(list_models(job, rank, module) if is_fit else [])
         names = find_names(job.data, train_data.sample)
         if is_fit and (trained_names := await find_earlier_order(transport, job, module, names)):
@@ -196,7 +195,6 @@ async def set_up(
             attach_stand_ins(module, rank, workers.hosts, loan)
             if rank == 0:
                 warn_of_hooks(job, module)
-                warn_of_labels_first(job.given_loss.name, job.given_loss.function)
             job = job.add(loss=await on_all(borrow_loss_modules, transport, job, module, loan, turn))
         await shape_and_place(transport, job, module, train_data.sample, torch.device(device))
         await on_all(place_loss_modules, job, module, train_data.sample)

@@ -2,7 +2,7 @@
 
 Checkpoints store the paths of settings, so the keys that `list_settings` gives must stay.
 
-A callback's change that cannot be sent to the workers gets a warning instead of an error in two cases:
+A callback's change that cannot be sent to the workers stays on rank 0, without an error, in two cases:
 
 - The change is in an object that looks like a logger: the object holds a file, a socket, a thread or a queue, or the
   change appends dicts to one of its lists.

@@ -310,7 +310,7 @@ def test_a_change_that_was_not_foreseen_is_named(kind, warns, caplog):
     assert ("'teacher.weight' of the model has changed" in caplog.text) is warns
 
 
-def test_submodules_in_eval_mode_are_named(caplog):
+def test_submodules_in_eval_mode_get_no_warning(caplog):
     def build():
         model = Normalised()
         model.norm.eval()
@@ -318,7 +318,7 @@ def test_submodules_in_eval_mode_are_named(caplog):
 
     with caplog.at_level(logging.WARNING):
         train(build, VirtualWorld(3))
-    assert caplog.text.count("without dropout or new BatchNorm statistics: norm:") == 1
+    assert "eval mode" not in caplog.text
 
 
 @pytest.mark.parametrize(

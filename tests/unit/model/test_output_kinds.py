@@ -198,6 +198,7 @@ SOFT_LABELS = {
     "rounded": VALUES.softmax(1).round(decimals=1),
     "just below zero": ONE_HOT - 1e-4,
     "a teacher's top class": VALUES.softmax(1) * ONE_HOT,
+    "small values": VALUES.sigmoid() / 20,
 }
 
 
@@ -207,18 +208,11 @@ def test_the_default_loss_takes_inexact_probabilities(kind):
     assert measure(make_model(3), labels)["loss"] == pytest.approx(float(F.cross_entropy(X, labels.float())))
 
 
-@pytest.mark.parametrize(
-    ("labels", "options", "said"),
-    [
-        (VALUES.sigmoid() / 20, {}, "loss='mse'"),
-        (TAGS, {"loss": "binary_crossentropy"}, "metrics='binary_acc'"),
-    ],
-)
-def test_a_doubtful_default_is_warned_of_once(labels, options, said, caplog):
+def test_the_default_accuracy_of_several_labels_is_warned_of_once(caplog):
     warn_once.cache_clear()
     WARNED_ONCE.clear()
-    measure(make_model(3), labels, **options)
-    assert caplog.text.count(said) == 1
+    measure(make_model(3), TAGS, loss="binary_crossentropy")
+    assert caplog.text.count("metrics='binary_acc'") == 1
 
 
 def test_an_own_metric_may_have_another_direction_than_its_namesake():

@@ -194,9 +194,9 @@ def test_a_librarys_logger_is_not_looked_into(create, change, caplog):
 
 @pytest.mark.parametrize("logger", [Writer, Records])
 @pytest.mark.parametrize("on_all_ranks", [True, False])
-def test_another_logger_gives_one_warning(logger, on_all_ranks, caplog):
+def test_another_logger_is_not_refused(logger, on_all_ranks, caplog):
     carry(lambda part: part.log(0.5), logger(), logger() if on_all_ranks else None, times=3)
-    assert caplog.text.count("on rank 0 alone") == 1
+    assert not caplog.text
 
 
 def test_an_enum_does_not_lead_to_its_other_members():
@@ -204,13 +204,13 @@ def test_an_enum_does_not_lead_to_its_other_members():
     assert [member.path for member in walk({"loss": kind.SUM}, list_settings)] == ["loss"]
 
 
-def test_a_private_setting_that_may_be_a_cache_gives_one_warning(load, caplog):
+def test_a_private_setting_that_may_be_a_cache_is_not_sent(load, caplog):
     def change(net):
         net(2)
         net._bias += 1
 
     assert carry(change, load().Net(), load().Net(), times=3) == {}
-    assert caplog.text.count("'model.part._bias' on rank 0 alone") == 1
+    assert not caplog.text
 
 
 def test_a_stored_path_need_not_be_the_first_to_its_object():
@@ -280,14 +280,14 @@ def test_a_value_that_is_set_again_reaches_the_worker_again():
         assert workers.part == 0
 
 
-def test_a_counter_that_is_no_longer_sent_is_named(caplog):
+def test_a_counter_that_is_no_longer_sent_is_not_refused(caplog):
     model = Holder(0)
     watcher = AttributeWatcher(*rank(model))
     for _ in range(3):
         model.part = 0
         with watcher.watch():
             model.part += nn.Identity()(4)
-    assert caplog.text.count("'model.part' on rank 0 alone") == 1
+    assert not caplog.text
 
 
 GROWTH = {
@@ -338,7 +338,7 @@ def test_an_early_item_of_a_grown_list_may_change():
     assert workers == [[0]] * 5 + [[3]] + [[0]] * 894
 
 
-def test_a_dict_with_objects_that_grows_long_gives_one_warning(caplog):
+def test_a_dict_with_objects_that_grows_long_is_not_refused(caplog):
     part = {"object": object(), **{str(number): 0 for number in range(250)}}
     carry(lambda part: part.update({str(len(part)): 1}), part, dict(part), times=10)
-    assert caplog.text.count("on rank 0 alone") == 1
+    assert not caplog.text
