@@ -14,7 +14,7 @@ import nnlo
 from nnlo.errors import DataError, OptionsError
 from tests.mpi.bodies import bodies_test
 from tests.support import loops
-from tests.support.derivatives import OWN_ROWS, REFUSED, WARNED, take_jvp, take_tangent
+from tests.support.derivatives import OWN_ROWS, REFUSED, UNCERTAIN, take_jvp, take_tangent
 from tests.support.loops import Alone, running
 
 test = bodies_test(ranks=(3,), seconds=60, others=())
@@ -281,21 +281,21 @@ def body_a_derivative_of_own_rows_is_exact(comm, way):
 
 
 @pytest.mark.sampled(3)
-@pytest.mark.parametrize("way", [*WARNED, "forward mode"])
-def body_a_derivative_that_may_be_right_gets_one_warning(comm, way):
+@pytest.mark.parametrize("way", [*UNCERTAIN, "forward mode"])
+def body_a_derivative_that_may_be_right_gets_no_warning(comm, way):
     def loss(model, batch):
-        change = WARNED.get(way, take_tangent)(model, batch[0].clone().requires_grad_())
+        change = UNCERTAIN.get(way, take_tangent)(model, batch[0].clone().requires_grad_())
         return loss_of(model(batch[0] + change), batch[1])
 
     expected = loops.train(Alone(), network(Centred()), batches(27), loss=loss, epochs=1)
     with loops.warnings_of_nnlo() as texts, running(comm, split_batches=True) as run:
         assert_exact(loops.train(run, network(Centred()), batches(27), loss=loss, epochs=1), expected)
-    assert ["leads through a gather" in text for text in texts] == [True] * (not comm.rank), texts
+    assert not texts
 
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", ["dual tensor", "jvp"])
-def body_forward_mode_gets_one_warning_in_fit(comm, way):
+def body_forward_mode_gets_no_warning_in_fit(comm, way):
     def loss(model, batch):
         change = (take_jvp if way == "jvp" else take_tangent)(model, batch[0])
         return loss_of(model(batch[0] + change), batch[1])
@@ -306,7 +306,7 @@ def body_forward_mode_gets_one_warning_in_fit(comm, way):
     with loops.warnings_of_nnlo() as texts:
         nnlo.fit(model, batches(27), step=loss, comm=comm, **options)
     assert_exact(model.state_dict(), expected)
-    assert comm.allreduce(sum("leads through a gather" in text for text in texts)) == 1
+    assert not any("leads through a gather" in text for text in texts)
 
 
 def body_fit_computes_a_batch_whole_if_a_tangent_needs_the_rows_of_other_workers(comm):

@@ -93,8 +93,8 @@ OWN_ROWS = {
     "backward": lambda model, x: by_backward(model(x).sin().sum(), x),
     "after the gather": after_the_gather,
 }
-#: Each returns something of the shape of `x` that is as in one process, although nnlo cannot tell, and warns.
-WARNED = {
+#: Each returns something of the shape of `x` that is as in one process, although nnlo cannot tell.
+UNCERTAIN = {
     "backward after the gather": partial(backward_after_the_gather, is_tracked=False),
     "backward to both sides": partial(backward_after_the_gather, is_tracked=True),
     "sign by backward": sign_by_backward,

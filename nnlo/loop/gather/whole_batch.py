@@ -225,8 +225,7 @@ class BatchGatherer:
         def is_training() -> bool:
             return state.loss_weight is not None
 
-        warn = self._collectives.progress.warnings.warn
-        return Backflow(partial(self._exchange_gradients, peers), is_training, warn, is_counted)
+        return Backflow(partial(self._exchange_gradients, peers), is_training, is_counted)
 
     def _exchange_gradients(
         self, peers: Sequence[int], rows: Tensor, flags: list[bool], is_derivative: bool

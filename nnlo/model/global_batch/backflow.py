@@ -12,26 +12,12 @@ from torch.nn.utils.rnn import pad_sequence
 
 from nnlo.errors import OptionsError
 from nnlo.tensors.gather.rows import TensorParts
-from nnlo.torch_compat import hook_gradient, is_in_backward_pass, is_input_of_grad, is_transformed, will_get_gradient
+from nnlo.torch_compat import hook_gradient, is_in_backward_pass, is_input_of_grad, will_get_gradient
 
 T = TypeVar("T")
 _OF_GATHERED_ROWS = (
     "a derivative of gathered rows alone leads through a gather, so it counts once for each worker, and is larger than "
     "in one process: take it before the gather, from this worker's own rows, and gather the result"
-)
-_BY_WEIGHTS = (
-    "torch.autograd.grad() by weights leads through a gather, so each worker gets only the share of its own rows. For "
-    "the derivative of one process, take it before the gather, and then take "
-    "nnlo.gather(derivative.expand(len(x), *derivative.shape)).mean(0) for a mean over the part x"
-)
-_BACKWARD_TO_WEIGHTS = (
-    "backward() leads through a gather to the weights, whose .grad then has only the share of this worker's rows: to "
-    "train, write run.backward(loss), or return the loss from the step; for the gradient of a tensor that enters after "
-    "the gather, write backward(inputs=[tensor])"
-)
-_TRANSFORMED = (
-    "torch.func or a forward-mode derivative leads through a gather, which sends only values, so the other workers' "
-    "rows count as constants: take the derivative before the gather, or with torch.autograd.grad()"
 )
 
 
@@ -43,20 +29,16 @@ class Backflow(NamedTuple):
             whether the pass is a derivative that the step takes, which counts as forward pass. It returns a matrix with
             the row from each worker, and which flags any worker has set.
         is_training: Tells whether a `backward()` that runs now is the training loss's, as in `run.backward`.
-        warn: Logs a warning once in a training, on one worker.
         is_counted: Tells whether this worker's gradient enters the sum.
     """
 
     exchange: Callable[[Tensor, list[bool], bool], tuple[Tensor, list[bool]]]
     is_training: Callable[[], bool]
-    warn: Callable[[str], None]
     is_counted: Callable[[], bool] = lambda: True
 
 
 def join_with_gradients(parts: Sequence[TensorParts], own: Sequence[Tensor], flow: Backflow) -> list[Tensor]:
     """Concatenate the `parts` of each tensor. All workers' gradients flow back to `own`, this worker's tensors."""
-    if any(map(is_transformed, own)):
-        flow.warn(_TRANSFORMED)
     joined = []
     tracked = {}
     for number, (part, tensor) in enumerate(zip(parts, own, strict=True)):
@@ -106,7 +88,7 @@ class _Gathered(torch.autograd.Function):
     @staticmethod
     def backward(context: Any, *gradients: Tensor | None) -> tuple[Tensor | None, ...]:
         flow: Backflow = context.backflow
-        is_derivative = _check_call(context)
+        is_derivative = _is_by_inputs(context)
         blocks = []
         for gradient, lengths, (shape, dtype, device) in zip(gradients, context.lengths, context.forms, strict=True):
             whole = torch.zeros(shape, dtype=dtype, device=device) if gradient is None else gradient.to_dense()
@@ -125,7 +107,7 @@ class _Gathered(torch.autograd.Function):
             results.append((own if dtype.is_complex else own.real).to(device, dtype) if is_used else None)
             start += block.shape[1]
         if is_derivative:
-            _follow(context, results, flow)
+            _follow(context, results)
         return None, None, None, *results
 
 
@@ -179,7 +161,7 @@ def _mark_weights(node: Any) -> list[bool]:
     return [isinstance(leaf.variable, nn.Parameter) for leaf in _find_leaves(node)]
 
 
-def _check_call(gather: Any) -> bool:
+def _is_by_inputs(gather: Any) -> bool:
     """Return whether the autograd call that has reached `gather` takes a derivative by inputs, instead of by weights.
 
     The gather's backward sums over the workers. That is exact if each worker differentiates a term of its own rows by
@@ -187,49 +169,42 @@ def _check_call(gather: Any) -> bool:
     for each worker, which `_follow` finds.
 
     By weights, a worker gets only its share of the derivative, as in training. That is right if the program averages
-    the shares, trains on them or drops them. Nothing here tells which it does, so the call gets a warning.
+    the shares, trains on them or drops them.
     """
     flow: Backflow = gather.backflow
     is_backward = _is_backward(gather)
     if flow.is_training() and (is_backward or gather.is_recomputed):
         return False
     are_weights = _mark_weights(gather)
-    if is_backward and all(are_weights):  # a backward() for an input reaches the weights too
-        flow.warn(_BACKWARD_TO_WEIGHTS)
-        return False
-    if not is_backward and any(are_weights):
-        flow.warn(_BY_WEIGHTS)
-        return False
-    return True
+    return not (all(are_weights) if is_backward else any(are_weights))  # a backward() for an input reaches weights too
 
 
-def _follow(node: Any, gradients: Sequence[Tensor | None], flow: Backflow) -> None:
+def _follow(node: Any, gradients: Sequence[Tensor | None]) -> None:
     """Follow the `gradients` that `node` passes on, which have come through gathers alone, until another joins them."""
     for (earlier, number), gradient in zip(node.next_functions, gradients, strict=True):
         if gradient is None or earlier is None or hasattr(earlier, "backflow") or not will_get_gradient(earlier):
             continue
         if not isinstance(getattr(earlier, "variable", None), nn.Parameter):
-            arrivals = earlier.metadata.get(_Arrivals) or _Arrivals(earlier, number, flow)
+            arrivals = earlier.metadata.get(_Arrivals) or _Arrivals(earlier, number)
             arrivals.sent.setdefault(number, []).append(gradient)
 
 
 class _Arrivals:
-    """Waits for the gradient of `node`, and reports an input of the call that gets one only through gathers.
+    """Waits for the gradient of `node`, and refuses an input of the call that gets one only through gathers.
 
     torch does not tell a node what is differentiated. But the value depends on the worker's own rows by another way
     exactly if some node gets more than the gathers have sent it.
 
-    For a leaf among the inputs of `torch.autograd.grad`, the report is an OptionsError. Any other call may be a
-    `backward()`, of which a program may need only the sign or the gradient of another tensor, and gets a warning.
+    Only a leaf among the inputs of `torch.autograd.grad` is refused. Any other call may be a `backward()`, of which a
+    program may need only the sign or the gradient of another tensor.
 
     Attributes:
         sent: For each output of the node, by its number, the gradients that have come through gathers alone.
     """
 
-    def __init__(self, node: Any, number: int, flow: Backflow) -> None:
+    def __init__(self, node: Any, number: int) -> None:
         self.sent: dict[int, list[Tensor]] = {}
         self._node = node
-        self._flow = flow
         self._is_input = not any(earlier and will_get_gradient(earlier) for earlier, _ in node.next_functions)
         node.metadata[_Arrivals] = self
         if self._is_input:
@@ -242,11 +217,9 @@ class _Arrivals:
         del self._node.metadata[_Arrivals]
         if all(total is None or _is_sum(total, self.sent.get(number, [])) for number, total in gradients.items()):
             if not self._is_input:
-                _follow(self._node, results, self._flow)
+                _follow(self._node, results)
             elif is_input_of_grad(self._node):
                 raise OptionsError(_OF_GATHERED_ROWS)
-            else:
-                self._flow.warn(_OF_GATHERED_ROWS)
 
 
 def _is_sum(total: Tensor, parts: list[Tensor]) -> bool:

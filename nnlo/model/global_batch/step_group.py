@@ -104,7 +104,7 @@ def gather(value: T) -> T:
     loader that is not prepared.
 
     Take derivatives, such as forces, first. A derivative of gathered rows alone, or by weights, is not that of one
-    process, and is refused or gets a warning.
+    process, and nnlo cannot refuse all such derivatives.
 
     Args:
         value: A tensor, or any nesting of tuples, lists, dicts and dataclasses. Tensors have the samples along their

@@ -244,7 +244,7 @@ class PausingEngine(GradientEngine):
         return Joined(joining, join_with_gradients(rows, own, self._make_backflow()))
 
     def _make_backflow(self) -> Backflow:
-        return Backflow(self._exchange_gradients, self._is_training, self._warn)
+        return Backflow(self._exchange_gradients, self._is_training)
 
     def _exchange_gradients(self, rows: Tensor, flags: list[bool], is_derivative: bool) -> tuple[Tensor, list[bool]]:
         scale = self.step_samples

@@ -23,7 +23,7 @@ from nnlo.errors import OptionsError, TrainingError
 from nnlo.manager.setup import loss_rule
 from tests.support import batch_losses
 from tests.support.batch_losses import LOSSES, SAMPLES, Centred, X, Y, assert_same_model, build, dice, train_plainly
-from tests.support.derivatives import OWN_ROWS, REFUSED, WARNED
+from tests.support.derivatives import OWN_ROWS, REFUSED, UNCERTAIN
 from tests.support.hard_programs import WHOLE
 
 NO_MEAN = "not a mean over samples"
@@ -694,15 +694,15 @@ def compare_with_plain_torch(step, layer, **options):
 
 
 @pytest.mark.sampled(2)
-@pytest.mark.parametrize("way", WARNED)
+@pytest.mark.parametrize("way", UNCERTAIN)
 @pytest.mark.parametrize("layer", [Centred, nn.BatchNorm1d])
-def test_a_derivative_that_may_be_right_gets_one_warning(way, layer, log):
+def test_a_derivative_that_may_be_right_gets_no_warning(way, layer, log):
     def step(model, batch):
-        change = WARNED[way](model, batch[0].clone().requires_grad_())
+        change = UNCERTAIN[way](model, batch[0].clone().requires_grad_())
         return mean_loss(model(batch[0] + change), batch[1])
 
     compare_with_plain_torch(step, layer)
-    assert log.text.count("leads through a gather") == 1
+    assert "leads through a gather" not in log.text
 
 
 def test_batch_norm_sums_a_derivative_as_the_gather_after_it_does():
