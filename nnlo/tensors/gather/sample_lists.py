@@ -1,30 +1,17 @@
 """Decides whether a gathered list holds samples or fields. All workers see the same facts, and so decide alike.
 
 A tuple holds fields, and a `PerSample` samples. A plain list with as many items as every part has samples may hold
-either: nnlo takes the reading that its items suggest, and warns if the other one is possible.
-
-A list that the batch itself holds counts as samples. The exception is a list from your `collate_fn` whose tensors could
-be fields, as when they all have one shape: nnlo joins it as fields and warns, unless an earlier batch has shown
-samples. A list that you make of the batch's list, as by `[boxes.float() for boxes in batch["boxes"]]`, is not the
-batch's own.
+either. nnlo takes the reading that its items suggest. If these could be fields, as tensors of one shape can, it joins
+them as fields, unless an earlier batch has shown samples.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import Enum
-from typing import NamedTuple
 
-from nnlo.tensors.gather.parts import Item, ListFacts, Origin, PerSample
+from nnlo.tensors.gather.parts import Item, ListFacts, PerSample
 
-_TWO_READINGS = (
-    "a gathered list has as many items as each part has samples, and nnlo takes them for {}: write a tuple for fields, "
-    "or nnlo.PerSample(items) for an item for each sample"
-)
-_STAYS = (
-    "a gathered list of strings or numbers differs between the parts, but has no item for each sample, so it stays "
-    "as it is: write nnlo.PerSample(items) to join it, or leave it out"
-)
 #: The items of a list in each part.
 _Items = Sequence[list[Item]]
 
@@ -37,68 +24,17 @@ class Holds(Enum):
     EITHER = 2
 
 
-class ListReading(NamedTuple):
-    """How a list is joined. `doubt` is a warning, if the user may have meant it otherwise."""
-
-    holds: Holds
-    doubt: str = ""
-
-
-def read_list(lists: Sequence[ListFacts]) -> ListReading:
-    """How to join a list or a tuple of strings, of which each part or micro-batch that has samples gives its facts."""
+def read_list(lists: Sequence[ListFacts]) -> Holds:
+    """How to join a list or a tuple of strings that has an item for each sample, in every part or micro-batch."""
     if all(facts.container is PerSample for facts in lists):
-        return ListReading(Holds.SAMPLES)
+        return Holds.SAMPLES
     have_other_values = len({facts.values for facts in lists}) > 1
-    is_tuple = lists[0].container is tuple
-    by_part = [facts.items for facts in lists if facts.items is not None]
-    if len(by_part) < len(lists):
-        return ListReading(Holds.FIELDS, _STAYS if have_other_values and not is_tuple else "")
-    holds = _read_with_memory(lists, by_part, have_other_values)
-    if is_tuple or not _has_two_readings(lists, by_part, holds):
-        return ListReading(holds)
-    return ListReading(holds, _TWO_READINGS.format("samples" if holds is Holds.SAMPLES else "fields"))
-
-
-# What is said.
-
-
-def _has_two_readings(lists: Sequence[ListFacts], by_part: _Items, holds: Holds) -> bool:
-    """Whether a list with as many items as samples in every part may hold something else than it is taken to."""
-    origins = {facts.origin for facts in lists}
-    if Origin.STEP not in origins:  # a collate_fn's list is meant to hold samples, unless its items cannot be samples
-        return holds is Holds.EITHER and Origin.COLLATE_FN in origins
-    if holds is Holds.SAMPLES:
-        return _can_be_fields(lists, by_part)
-    if holds is Holds.EITHER:
-        return True
-    items = _list_present(by_part)
-    are_unlike_rows = not _are_alike(items) and all(item.has_rows for item in items)  # such as [output, labels]
-    return not (are_unlike_rows or any(facts.was_fields for facts in lists))
-
-
-def _can_be_fields(lists: Sequence[ListFacts], by_part: _Items) -> bool:
-    """Whether the items at each position could be joined by rows, or could be constants, or were padded apart."""
-    if len(set(map(len, by_part))) > 1 or any(facts.has_objects for facts in lists):
-        return False
-    items = _list_present(by_part)
-    if all(item.has_rows for item in items):
-        return True
-    if not any(item.forms for item in items):
-        return len({facts.values for facts in lists}) == 1
-    by_position = [[item for item in field if item.kind is not None] for field in zip(*by_part, strict=True)]
-    have_one_width = all(len(set(map(_describe_widths, field))) <= 1 for field in by_position)
-    return have_one_width or (len(by_part[0]) > 1 and _are_even(by_part))
-
-
-# How a list is joined.
-
-
-def _read_with_memory(lists: Sequence[ListFacts], by_part: _Items, have_other_values: bool) -> Holds:
-    """The reading of a list that has as many items as samples in every part. Earlier batches settle an open case."""
+    by_part = [facts.items for facts in lists]
     holds = _read_items(by_part, have_other_values)
     is_one_part = all(facts is lists[0] for facts in lists)  # which a trial of the set-up repeats
     if lists[0].has_names and not (have_other_values or is_one_part):  # constants, such as the names of tasks
         holds = Holds.EITHER
+    # Earlier batches settle an open case.
     was_fields = any(facts.was_fields for facts in lists)
     was_samples = any(facts.was_samples for facts in lists)
     is_settled = holds is Holds.FIELDS or have_other_values or len(set(map(len, by_part))) > 1

@@ -123,10 +123,9 @@ def test_a_step_gets_random_batches_back(workers, micro_batch):
 
 
 @pytest.mark.parametrize(("workers", "options"), [(2, {}), (1, {"micro_batch": 4})])
-@pytest.mark.parametrize("container", [tuple, list])
-def test_as_many_tasks_as_samples_train_in_a_tuple_and_get_a_warning_in_a_list(container, workers, options):
+def test_as_many_tasks_as_samples_train_in_a_tuple(workers, options):
     def task_loss(output, y):
-        errors = nnlo.gather(container((output - y)[y[:, task] > -0.5, task] for task in range(4)))
+        errors = nnlo.gather(tuple((output - y)[y[:, task] > -0.5, task] for task in range(4)))
         return sum(error.square().sum() / max(1, len(error)) for error in errors)
 
     x, y = torch.randn(2, 16, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
@@ -134,11 +133,9 @@ def test_as_many_tasks_as_samples_train_in_a_tuple_and_get_a_warning_in_a_list(c
     model, plain = (nn.Linear(4, 4).double() for _ in range(2))
     plain.load_state_dict(model.state_dict())
     history = fit(workers, model, loader, step=lambda model, batch: task_loss(model(batch[0]), batch[1]), **options)
-    assert ("gathered list" in str(history.get("warnings"))) == (container is list)
-    if container is tuple:
-        assert not history.get("warnings")
-        train_plainly(plain, task_loss, loader)
-        assert_same_model(model, plain)
+    assert not history.get("warnings")
+    train_plainly(plain, task_loss, loader)
+    assert_same_model(model, plain)
 
 
 class TwoOutputs(nn.Sequential):
