@@ -1,6 +1,6 @@
 """Follows what a manual step does to its gradients between a backward pass, their averaging and the optimizer's step.
 
-`AveragedGradients` spares a second all-reduce. `GradientChanges` serves only a warning and `nnlo check`.
+`AveragedGradients` spares a second all-reduce. `GradientChanges` finds clipping that comes before the averaging.
 """
 
 from __future__ import annotations
@@ -8,13 +8,14 @@ from __future__ import annotations
 import math
 import weakref
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
+from nnlo.errors import TrainingError
 from nnlo.logs import LOG
 from nnlo.observer import Observer
 from nnlo.torch_compat import is_in_backward_pass
@@ -30,7 +31,7 @@ _DISTINCT_TOLERANCES = 10
 _CLIPPED_NORMS = 3
 #: In 16 bits, norms agree by chance more often.
 _CLIPPED_ROUNDED_NORMS = 4
-_WARNING = (
+_FAULT = (
     "the step changes its gradients between backward() and step(), so each worker clips only the gradient of "
     "its own samples: call nnlo.average_gradients(optimizer) right after backward()"
 )
@@ -127,20 +128,22 @@ class _Norms(NamedTuple):
 
 
 class GradientChanges:
-    """Warns once if a step clips its gradients before they are averaged.
+    """Refuses, or warns once of, a step that clips its gradients before they are averaged.
 
-    Other changes get no warning, since most commute with the mean, as a mask, a factor and a weight decay do.
+    Other changes pass, since most commute with the mean, as a mask, a factor and a weight decay do.
     `nnlo check` is told of every change.
 
     It compares norms, and not the tensors' versions: a write to `.grad.data` changes no version, and reading a norm by
     `clip_grad_norm_(parameters, inf)` does.
 
     Args:
-        warns: Whether this worker shows the warning. The other workers watch only for `nnlo check`.
+        reports: Whether this worker reports the clipping. The other workers watch only for `nnlo check`.
+        refuses: Whether the result has to be that of one process, so that a warning is not enough.
     """
 
-    def __init__(self, warns: bool) -> None:
-        self._warns = warns
+    def __init__(self, reports: bool, refuses: bool = False) -> None:
+        self._reports = reports
+        self._refuses = refuses
         self._batches = 0
         self._norms: dict[Tensor, Tensor] = {}  # after the last backward pass
         self._left_over: dict[Tensor, weakref.ref[Tensor]] = {}  # the gradients that another optimizer's step has left
@@ -150,7 +153,7 @@ class GradientChanges:
     def begin_batch(self, parameters: Iterable[nn.Parameter]) -> None:
         """Watch these parameters in this batch, if that is still needed."""
         self._batches += 1
-        if Observer.current or (self._warns and self._batches <= _WATCHED_BATCHES):
+        if Observer.current or (self._reports and self._batches <= _WATCHED_BATCHES):
             self._hooks.add(parameters)
 
     def end_batch(self) -> None:
@@ -159,48 +162,60 @@ class GradientChanges:
         self._left_over.clear()
         self._hooks.remove()
 
-    def check(self, optimizer: int, parameters: Sequence[nn.Parameter]) -> None:
-        """Call this right before the gradients of the optimizer with this number and these parameters are averaged."""
-        pairs = self._measure_changes(parameters)
+    def find_clipped(self, optimizer: int, parameters: Sequence[nn.Parameter]) -> dict[Tensor, Any]:
+        """Right before the optimizer with this number gets its mean, return the clipped gradients by parameter."""
+        changes = self._measure_changes(parameters)
         self._left_over |= {other: weakref.ref(other.grad) for other in self._norms if other.grad is not None}
-        if not pairs:
-            return
-        before, after = map(_Norms.of, zip(*pairs, strict=True))
+        if not changes:
+            return {}
+        before, after = map(_Norms.of, zip(*changes.values(), strict=True))
         if not math.isfinite(before.total + after.total):
-            return
+            return {}
         if Observer.current and after.total != before.total:
             Observer.current.see_changed_gradients()
-        rounding = max(torch.finfo(parameter.dtype).eps for parameter in parameters if parameter.grad is not None)
-        is_clipped = self._is_clipped(optimizer, pairs, tolerance=max(_TOLERANCE, 2 * rounding))
-        if self._warns and is_clipped:
-            LOG.warning(_WARNING)
-            self._warns = False
-
-    def _is_clipped(self, optimizer: int, pairs: Sequence[_Change], tolerance: float) -> bool:
-        changed = [(old, new) for old, new in pairs if new != old]  # the step may clip only some of the parameters
-        if not changed:
-            return False
-        before, after = map(_Norms.of, zip(*changed, strict=True))
+        # The step may clip only some of the parameters.
+        changes = {parameter: (old, new) for parameter, (old, new) in changes.items() if new != old}
+        if not (changes and self._reports):
+            return {}
+        before, after = map(_Norms.of, zip(*changes.values(), strict=True))
+        tolerance = _find_tolerance(parameter for parameter in parameters if parameter.grad is not None)
         kinds = zip(_Norms._fields, before, after, strict=True)
-        return any(self._ceilings[optimizer, kind].observe(old, new, tolerance) for kind, old, new in kinds)
+        is_clipped = any(self._ceilings[optimizer, kind].observe(old, new, tolerance) for kind, old, new in kinds)
+        return {parameter: parameter.grad for parameter in changes} if is_clipped else {}
+
+    def report(self, clipped: Mapping[Tensor, Tensor]) -> None:
+        """After the averaging, report a result of `find_clipped`, unless all workers had these very gradients."""
+        tolerance = _find_tolerance(clipped)
+        errors = ((one.grad - own, own) for one, own in clipped.items() if one.grad is not None)
+        if all(_compute_norms(error)[0] <= tolerance * _compute_norms(own)[0] for error, own in errors):
+            return  # as for the parameters that are used only after a gather
+        if self._refuses and not Observer.current:  # `nnlo check` has an answer of its own
+            raise TrainingError(_FAULT)
+        LOG.warning(_FAULT)
+        self._reports = False
 
     def _note_norm(self, parameter: Tensor) -> None:
         if parameter.grad is not None:
             self._norms[parameter] = _compute_norms(parameter.grad)
             self._left_over.pop(parameter, None)
 
-    def _measure_changes(self, parameters: Sequence[nn.Parameter]) -> list[_Change]:
+    def _measure_changes(self, parameters: Sequence[nn.Parameter]) -> dict[Tensor, _Change]:
         """Return the norms of each gradient after the backward pass and now, unless it is or was zero."""
-        norms = []
+        norms: dict[Tensor, Tensor] = {}
         for parameter in parameters:
             before = self._norms.pop(parameter, None)
             # A GAN's generator loss leaves gradients in the critic. To assign others in their place is no change.
             is_replaced = parameter in self._left_over and self._left_over[parameter]() is not parameter.grad
             if before is not None and parameter.grad is not None and not is_replaced:
-                norms += [before, _compute_norms(parameter.grad)]
+                norms[parameter] = torch.stack([before, _compute_norms(parameter.grad)])
         if not norms or is_in_backward_pass():  # an optimizer that steps in a hook comes before our hook
-            return []
-        return [(old, new) for old, new in torch.stack(norms).view(-1, 2, 2).tolist() if old[0] and new[0]]
+            return {}
+        pairs = zip(norms, torch.stack(list(norms.values())).tolist(), strict=True)
+        return {parameter: (old, new) for parameter, (old, new) in pairs if old[0] and new[0]}
+
+
+def _find_tolerance(parameters: Iterable[Tensor]) -> float:
+    return max(_TOLERANCE, *(2 * torch.finfo(parameter.dtype).eps for parameter in parameters))
 
 
 def _compute_norms(gradient: Tensor) -> Tensor:

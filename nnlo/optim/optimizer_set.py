@@ -216,14 +216,15 @@ class OptimizerSet(FlatOptimizer):
 
     def _average_gradients(self, request: MeanRequest, parameters: Sequence[nn.Parameter]) -> float:
         assert self._average is not None
-        if self.changes:
-            self.changes.check(request.optimizer, parameters)
+        clipped = self.changes.find_clipped(request.optimizer, parameters) if self.changes else {}
         average, memory = self._average
         gradients = GradientVector({parameter: self._slots[parameter] for parameter in parameters}, memory)
         gradients.pack()
         mean = average(request, gradients.vector)
         gradients.clear()  # the step may still use the old tensors
         gradients.unpack(gradients.find_marked(range(len(gradients.parameters))))
+        if self.changes and clipped:
+            self.changes.report(clipped)
         return mean
 
     def step(self, vector: Tensor, gradient: Tensor) -> None:

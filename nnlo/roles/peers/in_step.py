@@ -216,7 +216,8 @@ class ManualWorker(InStepWorker):
         optimizers.average_with(partial(self._average, engine, samples), self.model.gradient)
         warns = self._context.local_state.warns
         if optimizers.changes is None and self._workers.size > 1 and (warns or Observer.current):
-            optimizers.changes = GradientChanges(warns)
+            is_exact = self._job.splits_batches and self._job.gather_loss is not False
+            optimizers.changes = GradientChanges(reports=warns, refuses=is_exact)
         has_samples = await self._mean.count_samples(samples)
         end_step = partial(self._end_step, engine, bool(has_samples and not samples))
         if isinstance(engine, RetryingManualEngine):

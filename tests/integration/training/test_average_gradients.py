@@ -98,19 +98,19 @@ def test_clipping_is_told_from_a_mask_in_16_bits(dtype, clips):
     torch.manual_seed(0)
     layer = nn.Linear(8, 8, dtype=dtype)
     parameters = list(layer.parameters())
-    changes = GradientChanges(warns=True)
-    with warnings_of_nnlo() as warnings:
-        for _ in range(100):
-            changes.begin_batch(parameters)
-            layer.zero_grad()
-            layer(torch.randn(4, 8, dtype=dtype)).square().sum().backward()
-            if clips:
-                nn.utils.clip_grad_norm_(parameters, 0.05)
-            else:
-                layer.weight.grad[::2] = 0
-            changes.check(0, parameters)
-            changes.end_batch()
-    assert len(warnings) == clips
+    changes = GradientChanges(reports=True)
+    found = []
+    for _ in range(100):
+        changes.begin_batch(parameters)
+        layer.zero_grad()
+        layer(torch.randn(4, 8, dtype=dtype)).square().sum().backward()
+        if clips:
+            nn.utils.clip_grad_norm_(parameters, 0.05)
+        else:
+            layer.weight.grad[::2] = 0
+        found.append(changes.find_clipped(0, parameters))
+        changes.end_batch()
+    assert any(found) == clips
 
 
 @pytest.mark.parametrize(
@@ -124,16 +124,46 @@ def test_clipping_is_told_from_a_mask_in_16_bits(dtype, clips):
 )
 def test_a_masked_norm_that_stands_still_for_a_while_is_no_clipping(dtype, drift, batches, warns):
     weights = nn.Parameter(torch.ones(2, dtype=dtype))
-    changes = GradientChanges(warns=True)
+    changes = GradientChanges(reports=True)
+    found = []
+    for batch in range(batches):
+        changes.begin_batch([weights])
+        weights.grad = None
+        weights.backward(torch.tensor([10 * (1 + drift * batch), 1.0], dtype=dtype))
+        weights.grad[0] = 0
+        found.append(changes.find_clipped(0, [weights]))
+        changes.end_batch()
+    assert any(found) == warns
+
+
+def clip_later(model, x, optimizer):
+    info = nnlo.get_worker_info()
+    if info and info.step >= 3:
+        steps.clip(optimizer)
+
+
+def test_clipping_that_the_set_up_has_missed_is_refused():
+    with pytest.raises(TrainingError, match=r"call nnlo.average_gradients\(optimizer\)"):
+        fit(changing(clip_later), VirtualWorld(3))
+
+
+def test_clipping_before_the_mean_gets_a_warning_in_a_named_mode():
+    assert count_warnings(changing(clip_later), mode="allreduce", split_batches=False, batch=4) == 1
+
+
+def test_a_gradient_that_is_the_same_on_all_workers_may_be_clipped_before_the_mean():
+    def step(model, batch, optimizers):
+        model.zero_grad()
+        loss = nn.functional.softplus(-model[1](nnlo.gather(model[0](batch[0])))).mean()
+        loss.backward()
+        steps.clip(optimizers[1])
+        for optimizer in optimizers:
+            optimizer.step()
+        return loss
+
     with warnings_of_nnlo() as warnings:
-        for batch in range(batches):
-            changes.begin_batch([weights])
-            weights.grad = None
-            weights.backward(torch.tensor([10 * (1 + drift * batch), 1.0], dtype=dtype))
-            weights.grad[0] = 0
-            changes.check(0, [weights])
-            changes.end_batch()
-    assert len(warnings) == warns
+        assert_same(fit(step, VirtualWorld(3))[0], plain_loop(step))
+    assert "average_gradients" not in str(warnings)
 
 
 def test_assigned_gradients_in_the_place_of_left_ones_get_no_warning():
