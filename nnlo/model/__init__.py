@@ -4,7 +4,7 @@ from nnlo.model.builder import ModelBuilder, ModelFromJson, ModelPytorch
 from nnlo.model.checks import check_fit
 from nnlo.model.gradient import BatchGradient
 from nnlo.model.losses import LOSSES, Loss, get_loss
-from nnlo.model.metrics import METRICS, Metric, get_metric, get_metrics
+from nnlo.model.metrics import METRICS, Metric, get_metrics
 from nnlo.model.precision import AMP, ScaledStep, check_amp, get_amp
 from nnlo.model.scores.whole_set import WholeSetMetric
 from nnlo.model.source import ModelSource, load_model, ready_made
@@ -31,7 +31,6 @@ __all__ = [
     "evaluate",
     "get_amp",
     "get_loss",
-    "get_metric",
     "get_metrics",
     "load_model",
     "load_weights",

@@ -70,7 +70,6 @@ class StepResult(NamedTuple):
 
     Attributes:
         output: The model's output, for the loss and the metrics; None if a user's step does not return it.
-        labels: The labels, if there are any.
         loss: The loss; None if it is that of the job's loss function for `output` and `labels`.
         weight: The batch's weight in means; None if that is its number of samples.
         numbers: The further numbers to record, by name; those on a device stay tensors.
@@ -331,10 +330,8 @@ class BatchStep:
         # Between several calls, the step may have switched something in the model, such as an adapter.
         is_unique = len(outputs) == 1 and outputs[0] is not None
         output = outputs[0] if is_unique else call_with_derivatives(forward, module, features)
-        if not isinstance(output, tuple) and get_entry(output, "logits") is not None:
-            output = get_entry(output, "logits")
         numbers = {name: number for name, number in result.numbers.items() if name not in self.asked_metrics}
-        return result._replace(output=output, labels=labels, numbers=numbers)
+        return result._replace(output=_get_logits(output), labels=labels, numbers=numbers)
 
     def function(self, validates: bool) -> StepFunction | None:
         """The user's function for validation or for training; None if the default is used."""
@@ -361,8 +358,7 @@ class BatchStep:
                 f"the batch has no labels to compute the loss from: name them (--labels-name), {fix}, or give a "
                 "step(model, batch)"
             )
-        if self.takes_logits and not isinstance(output, tuple) and get_entry(output, "logits") is not None:
-            output = get_entry(output, "logits")
+        output = _get_logits(output) if self.takes_logits else output
         weight = self.weight.weigh(labels)
         return StepResult(output, labels, None if loss is None else _as_loss(loss, "the model's output"), weight)
 
@@ -383,6 +379,12 @@ class BatchStep:
             has_time_first = result.labels.shape[1:2] == (samples,)
             weight = BatchWeight.LABEL_STEPS if has_time_first else BatchWeight.LABEL_ROWS
         return replace(self, weight=weight, names=tuple(result.numbers))
+
+
+def _get_logits(output: Any) -> Any:
+    """The `logits` of an output that has them, else the output."""
+    logits = None if isinstance(output, tuple) else get_entry(output, "logits")
+    return output if logits is None else logits
 
 
 def _restore_sample_axis(output: Any, labels: Any) -> Any:

@@ -49,11 +49,7 @@ def with_input_names(loss: _AnyLoss, module: nn.Module, members: Sequence[str]) 
 
 
 def check_fit(module: nn.Module, x: Any, y: Any, loss: Loss, metrics: Sequence[Metric] = ()) -> None:
-    """Try the model, the loss and the metrics on one small batch, with the step of validation.
-
-    Raises:
-        OptionsError: if the model cannot take the input, or if its output does not fit the labels.
-    """
+    """Try the step of validation, the loss and the metrics on one small batch. Raises OptionsError if one fails."""
     with preserve_state(module), eval_mode(module):
         check_result(run_step(module, x, y, loss, validates=True), loss, metrics)
 
@@ -82,8 +78,17 @@ def check_loss_inputs(result: StepResult, loss: Loss) -> None:
     if isinstance(loss, WeightedLoss):
         y = loss.plain_labels(output, y)
         loss = loss.unweighted
+    output = map_tensors(result.loss_input, Tensor.detach)
+    subject = f"loss '{loss.name}'"
     with torch.no_grad():
-        _check_loss(loss, map_tensors(result.loss_input, Tensor.detach), y)
+        if loss.labels is None:
+            _check_broadcasting(subject, loss.function, output, y)
+        _check_labels(subject, loss.labels, output, y, LABELS_ADVICE)
+        is_divergence = loss.name == "kl_divergence"
+        if is_divergence or isinstance(loss.labels, ClassLabels):
+            for logits, labels in pair_outputs(output, y):
+                check_class_axis(subject, logits, labels, -1 if is_divergence else 1, is_known=loss.name not in LOSSES)
+        _check_call(subject, loss, output, y, "change the model's last layer or --loss")
 
 
 def check_metric_inputs(result: StepResult, loss: Loss, metrics: Sequence[Metric], validates: bool = False) -> None:
@@ -111,18 +116,6 @@ def check_metric_inputs(result: StepResult, loss: Loss, metrics: Sequence[Metric
                 scores, labels, _ = metric.align(output, y)
                 _check_labels(subject, metric.labels, scores, labels, fix)
             _check_call(subject, metric, output, y, fix)
-
-
-def _check_loss(loss: Loss, output: Any, y: Any) -> None:
-    subject = f"loss '{loss.name}'"
-    if loss.labels is None:
-        _check_broadcasting(subject, loss.function, output, y)
-    _check_labels(subject, loss.labels, output, y, LABELS_ADVICE)
-    is_divergence = loss.name == "kl_divergence"
-    if is_divergence or isinstance(loss.labels, ClassLabels):
-        for logits, labels in pair_outputs(output, y):
-            check_class_axis(subject, logits, labels, -1 if is_divergence else 1, is_known=loss.name not in LOSSES)
-    _check_call(subject, loss, output, y, "change the model's last layer or --loss")
 
 
 def _require_tensors(subject: str, output: Any, y: Any) -> None:
@@ -157,15 +150,13 @@ def run_step(
     except torch.OutOfMemoryError as error:
         raise OutOfDeviceMemory.in_step(error) from error
     except Exception as error:
-        if function is None and y is None and isinstance(x, Tensor) and x.dim() == 2:
-            hint = "the batch has no labels: if a column of a table holds them, name it (--label-columns)"
-            raise ModelError(f"{_input_error(x, error)}; {hint}") from error
-        has_further_items = y is None and type(x) in (list, tuple) and len(x) > 2
-        if function is None and has_further_items and split_labels(module, x)[1] is not None:
-            hint = f"the last of the {len(x)} items of a batch is taken as its labels, and the others as inputs"
-            raise ModelError(f"{_input_error(x, error)}; {hint}") from error
         if function is None:
-            raise _input_error(x, error) from error
+            hint = ""
+            if y is None and isinstance(x, Tensor) and x.dim() == 2:
+                hint = "; the batch has no labels: if a column of a table holds them, name it (--label-columns)"
+            elif y is None and type(x) in (list, tuple) and len(x) > 2 and split_labels(module, x)[1] is not None:
+                hint = f"; the last of the {len(x)} items of a batch is taken as its labels, and the others as inputs"
+            raise ModelError(_describe_input_error(x, error) + hint) from error
         name = "validation_step" if function is loss.step.validation else "the step"
         fix = "correct it, or give a validation_step" if validates and name == "the step" else "correct it"
         if loss.step.amp and validates:
@@ -173,7 +164,7 @@ def run_step(
         raise ModelError(f"{name} fails on a first batch ({describe_with_location(error)}): {fix}") from error
 
 
-def _input_error(x: Any, error: Exception) -> OptionsError:
+def _describe_input_error(x: Any, error: Exception) -> str:
     cause = describe_with_location(error)
     if isinstance(x, Tensor) or (type(x) is list and x and all(isinstance(item, Tensor) for item in x)):
         dtype = str(first_tensor(x).dtype).removeprefix("torch.")
@@ -182,11 +173,11 @@ def _input_error(x: Any, error: Exception) -> OptionsError:
             advice = "give a sample's list as torch.tensor(values), or stack a table's columns (--feature-columns)"
         elif not first_tensor(x).is_floating_point() and re.search(r"type|not implemented for", str(error)):
             advice = "if it needs floats, store the features as float32, or convert them in forward()"
-        return ModelError(f"the model fails on input {format_shapes(x)} {dtype} ({cause}): {advice}")
+        return f"the model fails on input {format_shapes(x)} {dtype} ({cause}): {advice}"
     advice = "correct the model, or give a step(model, batch) that calls it"
     if isinstance(x, Mapping) and (keys := [key for key, value in x.items() if _is_column_list(value)]):
         advice = f"'{keys[0]}' of each sample is a list: give it as torch.tensor(values), or correct the model"
-    return ModelError(f"the model fails on a batch of type {type(x).__name__} ({cause}): {advice}")
+    return f"the model fails on a batch of type {type(x).__name__} ({cause}): {advice}"
 
 
 def _is_column_list(part: Any) -> bool:

@@ -9,7 +9,6 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.model.backward.flat_grad import FlatGradients
-from nnlo.model.batch_step import StepResult
 from nnlo.model.losses import Loss
 from nnlo.model.metrics import Metric
 from nnlo.model.precision import ScaledStep
@@ -21,20 +20,9 @@ if TYPE_CHECKING:
 
 
 class BatchGradient:
-    """Computes the gradient of a batch's mean loss into a flat vector.
+    """Computes the gradient of a batch's mean loss into the flat vector `gradient`, shape (layout.numel,).
 
-    Args:
-        module: the model.
-        layout: its layout.
-        gradient: where each call writes the gradient, shape (layout.numel,).
-        loss: the loss.
-        metrics: the metrics that are summed along with it.
-        amp: the 16-bit type for mixed precision, or None.
-        accumulation: with `micro_batch`, how the gradient is accumulated.
-
-    Attributes:
-        step: the forward and backward pass.
-        gradients: collects its gradients.
+    `accumulation` says how, with `micro_batch`. The other arguments are those of `GradientStep`.
     """
 
     def __init__(
@@ -58,10 +46,6 @@ class BatchGradient:
         step = self.step
         scale = step.loss.step.loss_scale
         self._step = ScaledStep(step, gradient, scale) if amp is torch.float16 or scale else step
-
-    def start(self, x: Any, y: Any, samples: int | None = None) -> StepResult:
-        """Run the forward pass of a batch ahead; the next call goes on from its result."""
-        return self.step.start(x, y, samples)
 
     def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> Tensor:
         """Compute the gradient, and add to `sums`, float64 with an element for each of `sum_names`.

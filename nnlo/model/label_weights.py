@@ -41,11 +41,7 @@ class Weighting:
 
     @classmethod
     def of(cls, has_sample_weights: bool, class_weights: Any, ignore_label: Any) -> Weighting:
-        """The weighting for values as users give them.
-
-        Raises:
-            OptionsError: for invalid class weights, or a label to ignore that is no whole number.
-        """
+        """The weighting for values as users give them. Raises OptionsError if they are invalid."""
         if ignore_label is not None:
             if isinstance(ignore_label, bool) or not hasattr(ignore_label, "__index__"):
                 raise OptionsError(f"--ignore-label must be a whole number, not {ignore_label!r}")
@@ -136,11 +132,8 @@ class LabelForm:
     """How the labels of one output are read. Labels without a class count as one class.
 
     Attributes:
-        kind: what one label is.
-        classes: the number of classes.
         dims: the number of dimensions of the output.
         ignore_label: the value of labels that do not count, or None.
-        has_class_weights: whether the classes have weights.
     """
 
     kind: LabelKind
@@ -151,47 +144,45 @@ class LabelForm:
 
     @classmethod
     def of(cls, loss: Loss, weighting: Weighting, output: Tensor, target: Tensor) -> LabelForm:
-        """The form of `target`, the labels of `output`, for a named loss.
-
-        Raises:
-            OptionsError: if `weighting` does not apply to such labels.
-        """
-        kind = _kind_of(loss, output, target)
+        """The form of the labels of `output`, for a named loss. Raises OptionsError if `weighting` does not apply."""
+        rule = loss.labels
+        if isinstance(rule, ClassLabels) and output.dim() > 1:
+            kind = LabelKind.ONE_HOT if target.shape[1:] == output.shape[1:] else LabelKind.NUMBER
+        elif isinstance(rule, ElementLabels) and (rule.rows or rule.dtype is not None):
+            kind = LabelKind.ONE_HOT if loss.classifies and output.dim() == 2 else LabelKind.VECTOR
+        else:
+            kind = LabelKind.BINARY if loss.classifies or isinstance(rule, ProbabilityLabels) else LabelKind.VALUE
         classes = output.shape[1] if kind in (LabelKind.NUMBER, LabelKind.ONE_HOT) else 1 + (kind is LabelKind.BINARY)
-        form = cls(kind, classes, output.dim(), weighting.ignore_label, weighting.class_weights is not None)
-        if classes > 1 or kind is not LabelKind.NUMBER:  # the loss itself reports a single output
-            form._check(loss.name, weighting)
-        return form
-
-    def _check(self, loss: str, weighting: Weighting) -> None:
-        weights = weighting.class_weights
-        if weights is not None and self.kind in (LabelKind.VALUE, LabelKind.VECTOR):
+        weights, ignored = weighting.class_weights, weighting.ignore_label
+        form = cls(kind, classes, output.dim(), ignored, weights is not None)
+        if classes <= 1 and kind is LabelKind.NUMBER:  # the loss itself reports a single output
+            return form
+        if weights is not None and kind in (LabelKind.VALUE, LabelKind.VECTOR):
             raise OptionsError(
-                f"--class-weights: the labels of --loss {loss} are not classes: choose a loss for classification, or "
-                "weight the samples with --sample-weights-name"
+                f"--class-weights: the labels of --loss {loss.name} are not classes: choose a loss for classification, "
+                "or weight the samples with --sample-weights-name"
             )
-        if isinstance(weights, tuple) and len(weights) != self.classes:
+        if isinstance(weights, tuple) and len(weights) != classes:
             raise OptionsError(
-                f"--class-weights has {len(weights)} numbers, and the model has {self.classes} classes for --loss "
-                f"{loss}: give one weight for each class, or {BALANCED}"
+                f"--class-weights has {len(weights)} numbers, and the model has {classes} classes for --loss "
+                f"{loss.name}: give one weight for each class, or {BALANCED}"
             )
-        if isinstance(weights, dict) and max(weights) >= self.classes:
+        if isinstance(weights, dict) and max(weights) >= classes:
             raise OptionsError(
-                f"--class-weights names the class {max(weights)}, and the model has 0 to {self.classes - 1} for --loss "
-                f"{loss}: name only these"
+                f"--class-weights names the class {max(weights)}, and the model has 0 to {classes - 1} for --loss "
+                f"{loss.name}: name only these"
             )
-        if self.ignore_label is None:
-            return
-        if self.kind is LabelKind.VECTOR:
+        if ignored is not None and kind is LabelKind.VECTOR:
             raise OptionsError(
-                f"--ignore-label: each label of --loss {loss} is a vector: give such samples the weight 0 with "
+                f"--ignore-label: each label of --loss {loss.name} is a vector: give such samples the weight 0 with "
                 "--sample-weights-name"
             )
-        if self.kind is LabelKind.ONE_HOT and not 0 <= self.ignore_label < self.classes:
+        if ignored is not None and kind is LabelKind.ONE_HOT and not 0 <= ignored < classes:
             raise OptionsError(
-                f"--ignore-label {self.ignore_label}: the labels are one-hot, with the classes 0 to "
-                f"{self.classes - 1}: name one of these, or store the labels as class numbers"
+                f"--ignore-label {ignored}: the labels are one-hot, with the classes 0 to {classes - 1}: name one of "
+                "these, or store the labels as class numbers"
             )
+        return form
 
     def valid_labels(self, target: Tensor) -> Tensor:
         """The labels with 0 in place of those that are ignored; one-hot labels are valid as they are."""
@@ -203,18 +194,15 @@ class LabelForm:
     def weights(
         self, target: Tensor, samples: Tensor | None, class_weights: Tensor | None, dtype: torch.dtype
     ) -> Tensor:
-        """The weight of each label.
-
-        Args:
-            target: the labels as they are stored.
-            samples: the weights of the samples, shape (N,), or None.
-            class_weights: the weights of the classes, shape (K,), or None.
-            dtype: the floating-point type of the result.
-        """
+        """The weight of each label as it is stored, from those of the `samples`, shape (N,), and the classes, (K,)."""
         labels = self._aligned(target)
         class_weights = None if class_weights is None else class_weights.to(target.device, dtype)
-        if self.kind is LabelKind.ONE_HOT:
-            weights = self._one_hot_weights(labels.to(dtype), class_weights)
+        if self.kind is LabelKind.ONE_HOT and class_weights is None and self.ignore_label is None:
+            weights = torch.ones_like(labels[:, :1], dtype=dtype)
+        elif self.kind is LabelKind.ONE_HOT:
+            shares = _class_shares(labels.to(dtype))
+            by_class = self._without_ignored(shares.new_ones(self.classes) if class_weights is None else class_weights)
+            weights = (shares * by_class.reshape(-1, *[1] * (self.dims - 2))).sum(1, keepdim=True)
         elif self.kind is LabelKind.VECTOR:
             weights = torch.ones_like(labels[..., :1], dtype=dtype)
         else:
@@ -257,25 +245,10 @@ class LabelForm:
         """Class numbers to index by; the loss reports those that are out of range."""
         return labels.long().clamp(0, self.classes - 1)
 
-    def _one_hot_weights(self, labels: Tensor, class_weights: Tensor | None) -> Tensor:
-        if class_weights is None and self.ignore_label is None:
-            return torch.ones_like(labels[:, :1])
-        class_weights = self._without_ignored(labels.new_ones(self.classes) if class_weights is None else class_weights)
-        return (_class_shares(labels) * class_weights.reshape(-1, *[1] * (self.dims - 2))).sum(1, keepdim=True)
-
     def _without_ignored(self, by_class: Tensor) -> Tensor:
         if self.ignore_label is None:
             return by_class
         return by_class * (torch.arange(self.classes, device=by_class.device) != self.ignore_label)
-
-
-def _kind_of(loss: Loss, output: Tensor, target: Tensor) -> LabelKind:
-    rule = loss.labels
-    if isinstance(rule, ClassLabels) and output.dim() > 1:
-        return LabelKind.ONE_HOT if target.shape[1:] == output.shape[1:] else LabelKind.NUMBER
-    if isinstance(rule, ElementLabels) and (rule.rows or rule.dtype is not None):
-        return LabelKind.ONE_HOT if loss.classifies and output.dim() == 2 else LabelKind.VECTOR
-    return LabelKind.BINARY if loss.classifies or isinstance(rule, ProbabilityLabels) else LabelKind.VALUE
 
 
 def _class_shares(labels: Tensor) -> Tensor:
@@ -290,10 +263,6 @@ def _widen(target: Tensor) -> Tensor:
 
 
 def balanced_class_weights(counts: Tensor) -> Tensor:
-    """Class weights that give each class the same total, with a mean of 1 over the labels; 1 for absent classes.
-
-    Args:
-        counts: the number of labels of each class, float64 of shape (K,).
-    """
+    """Weights that give each class the same total of its `counts`, with a mean of 1 over the labels; 1 if absent."""
     present = counts > 0
     return torch.where(present, counts.sum() / (present.sum() * counts), 1.0)

@@ -54,14 +54,12 @@ class LabelRule(Protocol):
         Raises OptionsError if their shape does not fit the output's, or for values that would train nonsense. On a GPU,
         values are not read, which would wait for the device: the step calls this with the host's labels as well.
         """
-        ...
 
     def check_values(self, output: Tensor, target: Tensor) -> None:
         """Check the values of labels that `prepare` accepts; meant for a first batch, not for every one.
 
         Raises OptionsError for invalid values.
         """
-        ...
 
 
 def first_tensor(tensors: Tensors) -> Tensor:
@@ -122,11 +120,8 @@ class ClassLabels:
 
     def prepare(self, output: Tensor, target: Tensor) -> Tensor:
         if is_single_logit(output):
-            raise _shape_error(
-                output,
-                target,
-                "expected one output for each class (for a single output, use binary_crossentropy or mse)",
-            )
+            expected = "expected one output for each class (for a single output, use binary_crossentropy or mse)"
+            raise _shape_error(output, target, expected)
         if target.shape == output.shape:
             if self.as_indices and target.is_cpu and int(target.count_nonzero()) != target.numel() // target.shape[1]:
                 self.check_values(output, target)  # not one label for each sample
@@ -147,9 +142,10 @@ class ClassLabels:
     def check_values(self, output: Tensor, target: Tensor) -> None:
         classes = output.shape[1]
         if target.shape == output.shape:
-            if self.as_indices and not (
-                bool(((target != 0).sum(1) == 1).all()) or (self.soft and _is_distribution(target))
-            ):
+            if self.as_indices and not bool(((target != 0).sum(1) == 1).all()):
+                sums = target.cpu().double().sum(1)
+                if self.soft and bool((target >= 0).all()) and torch.allclose(sums, torch.ones_like(sums), atol=0.01):
+                    return
                 several = "for several, binary_crossentropy and binary_acc"
                 raise LabelsError(
                     f"labels {format_shapes(target)} are not one-hot: expected one class per sample ({several})"
@@ -342,12 +338,6 @@ def check_class_axis(subject: str, output: Tensor, target: Tensor, axis: int, is
 
 def _is_near(sums: Tensor, *values: int) -> bool:
     return bool(torch.stack([(sums - value).abs() < 0.01 for value in values]).any(0).all())
-
-
-def _is_distribution(target: Tensor) -> bool:
-    """Whether labels (N, K, *) are soft: probabilities of K classes that add up to 1, but for rounding."""
-    sums = target.cpu().double().sum(1)
-    return bool((target >= 0).all()) and torch.allclose(sums, torch.ones_like(sums), atol=0.01)
 
 
 def squeezed_shape(tensor: Tensor) -> tuple[int, ...]:

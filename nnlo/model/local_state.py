@@ -50,7 +50,6 @@ class LocalState:
 
     Args:
         module: the model, before training.
-        layout: its layout.
         warns: whether this rank warns of changes.
         watches: whether it trains, and so has to look for them.
 
@@ -86,7 +85,11 @@ class LocalState:
 
     def find_changes(self) -> dict[str, Tensor]:
         """The tensors that have changed without being sent; warns once of each, unless it is a cache."""
-        changed = {name: tensor for name, tensor in named_tensors(self._module).items() if self._is_new(name, tensor)}
+        changed = {}
+        for name, tensor in named_tensors(self._module).items():
+            is_resized = tensor.shape != self._shapes.get(name)
+            if is_resized or (name in self._checksums and compute_checksum(tensor) != self._checksums[name]):
+                changed[name] = tensor
         if self.warns:
             for name in sorted(changed.keys() - self._reported):
                 self._reported.add(name)
@@ -102,11 +105,6 @@ class LocalState:
             if saved_name(name) not in self._sent and is_persistent(self._module, name)
         ]
 
-    def _is_new(self, name: str, tensor: Tensor) -> bool:
-        if tensor.shape != self._shapes.get(name):
-            return True
-        return name in self._checksums and compute_checksum(tensor) != self._checksums[name]
-
     def _warn(self, name: str, tensor: Tensor) -> None:
         fits = tensor.shape == self._shapes.get(name) and tensor.layout is torch.strided
         if self.is_alone and is_of_loss(name):
@@ -114,12 +112,8 @@ class LocalState:
         owner = "loss" if is_of_loss(name) else "model"
         if fits:
             LOG.warning(
-                "'%s' of the %s has changed, and is not exchanged: each worker keeps its own, and the scores and"
-                " the best weights may miss the change: list it in the %s's attribute %s",
-                name,
-                owner,
-                owner,
-                DECLARATION,
+                f"'{name}' of the {owner} has changed, and is not exchanged: each worker keeps its own, and the scores"
+                f" and the best weights may miss the change: list it in the {owner}'s attribute {DECLARATION}"
             )
         elif is_persistent(self._module, name) and not self.is_alone:
             if tensor.layout is torch.strided and not isinstance(tensor, nn.Parameter):
@@ -129,19 +123,15 @@ class LocalState:
             if effect not in self._reported_effects:
                 self._reported_effects.add(effect)
                 LOG.warning(
-                    "'%s' of the %s has changed, and is not exchanged, since it is resized or sparse: each worker"
-                    " keeps its own of such tensors, %s",
-                    name,
-                    owner,
-                    effect,
+                    f"'{name}' of the {owner} has changed, and is not exchanged, since it is resized or sparse: each"
+                    f" worker keeps its own of such tensors, {effect}"
                 )
 
     def find_resized(self) -> dict[str, Tensor]:
         """The buffers that have got another shape, so that each worker has its own; caches are left out."""
-        buffers = {
-            name: one for name, one in named_buffers(self._module).items() if one.shape != self._shapes.get(name)
-        }
-        return {name: buffer for name, buffer in buffers.items() if is_persistent(self._module, name)}
+        buffers = named_buffers(self._module).items()
+        resized = ((name, buffer) for name, buffer in buffers if buffer.shape != self._shapes.get(name))
+        return {name: buffer for name, buffer in resized if is_persistent(self._module, name)}
 
     @contextmanager
     def keep_unsent(self) -> Iterator[None]:
@@ -240,11 +230,12 @@ class LocalState:
     def watch_removed(self) -> None:
         """Let `check_removed` refuse only the parameters that get a gradient from now on."""
         parameters = name_parameters(self._module)
-        for name in self._trained.intersection(self._to_remove):
-            self._unused[name] = parameters[name].register_hook(partial(self._note_gradient, name))  # type: ignore[no-untyped-call]
 
-    def _note_gradient(self, name: str, gradient: Tensor) -> None:
-        self._unused.pop(name).remove()
+        def note_gradient(name: str, gradient: Tensor) -> None:
+            self._unused.pop(name).remove()
+
+        for name in self._trained.intersection(self._to_remove):
+            self._unused[name] = parameters[name].register_hook(partial(note_gradient, name))  # type: ignore[no-untyped-call]
 
     def check_removed(self) -> None:
         """Look for parameters that the saved run had removed, once the script could have done so too.
@@ -311,9 +302,8 @@ def warn_of_parameters(**changes: Collection[str]) -> None:
 
 
 def _describe(changes: Mapping[str, Collection[str]]) -> str:
-    return " and ".join(f"{verb} {_list_some(names)}" for verb, names in changes.items() if names)
-
-
-def _list_some(names: Collection[str]) -> str:
-    shown = ", ".join(f"'{name}'" for name in sorted(names)[:3])
-    return shown if len(names) <= 3 else f"{shown} and {len(names) - 3} more"
+    texts = []
+    for verb, names in changes.items():
+        if shown := ", ".join(f"'{name}'" for name in sorted(names)[:3]):
+            texts.append(f"{verb} {shown}" if len(names) <= 3 else f"{verb} {shown} and {len(names) - 3} more")
+    return " and ".join(texts)

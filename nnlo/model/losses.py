@@ -269,13 +269,8 @@ _TORCH_LABELS: dict[str, LabelRule] = {
     **{name: ProbabilityLabels(name) for name in ("BCELoss", "BCEWithLogitsLoss", "MultiLabelSoftMarginLoss")},
 }
 _TORCH_CLASSIFIERS = {
-    "CrossEntropyLoss",
-    "NLLLoss",
-    "MultiMarginLoss",
-    "BCELoss",
-    "BCEWithLogitsLoss",
-    "SoftMarginLoss",
-}
+    "CrossEntropyLoss", "NLLLoss", "MultiMarginLoss", "BCELoss", "BCEWithLogitsLoss", "SoftMarginLoss"
+}  # fmt: skip
 #: The functions of torch.nn.functional that mean the same as a class, by their names.
 _FUNCTION_NAMES = {
     "cross_entropy": "CrossEntropyLoss",
@@ -329,8 +324,11 @@ def get_loss(spec: str | Callable[..., Any] | None) -> Loss:
         return replace(LOSSES[DEFAULT_LOSS], labels=_DEFAULT_CLASSES, step=BatchStep(prefers_model_loss=True))
     if callable(spec):
         name = getattr(spec, "__name__", type(spec).__name__)
+        plain, keywords = (spec.func, spec.keywords) if isinstance(spec, partial) and not spec.args else (spec, {})
         with user_code(f"loss '{name}'"):
-            return _from_function(name, _as_object(spec))
+            if plain is F.cross_entropy or plain is F.nll_loss:  # their classes tell which labels a mean is over
+                spec = nn.NLLLoss(**keywords) if plain is F.nll_loss else nn.CrossEntropyLoss(**keywords)
+            return _from_function(name, spec() if isinstance(spec, type) else spec)
     if not isinstance(spec, str):
         raise OptionsError(f"loss must be a name or a function of (output, labels), not {spec!r}")
     if ":" in spec:
@@ -342,24 +340,13 @@ def get_loss(spec: str | Callable[..., Any] | None) -> Loss:
     for name in (spec, f"{spec}Loss", _FUNCTION_NAMES.get(spec)):
         if name in torch_losses():
             return _from_torch(name)
-    raise _unknown_loss_error(spec)
-
-
-def _as_object(function: Callable[..., Any]) -> Callable[..., Any]:
-    """An instance for a class, and for those functions of torch whose classes tell which labels a mean is over."""
-    if isinstance(function, type):
-        instance: Callable[..., Any] = function()
-        return instance
-    plain = function
-    keywords = {}
-    if isinstance(function, partial) and not function.args:
-        plain = function.func
-        keywords = function.keywords
-    if plain is F.cross_entropy:
-        return nn.CrossEntropyLoss(**keywords)
-    if plain is F.nll_loss:
-        return nn.NLLLoss(**keywords)
-    return function
+    classes = [name.removesuffix("Loss") for name in torch_losses()]
+    similar = closest_names(spec, [*classes, *LOSSES.names], 3)  # which come first, since there are many losses
+    hint = f"did you mean {' or '.join(similar)}? Known are" if similar else "choose one of"
+    raise OptionsError(
+        f"--loss: unknown loss '{spec}': {hint} {', '.join(LOSSES)}, a class of torch.nn with or without 'Loss'"
+        f" ({', '.join(classes)}), or module:callable"
+    )
 
 
 @dataclass(frozen=True)
@@ -398,12 +385,9 @@ def _from_function(name: str, function: Callable[..., Tensor]) -> Loss:
             " requires_grad_(False) on them"
         )
     kind = next((kind for kind, cls in torch_losses().items() if isinstance(function, cls)), None)
+    threshold = 0.5 if function is F.binary_cross_entropy else 0.0
     if kind:
         threshold = _from_torch(kind).threshold
-    elif function is F.binary_cross_entropy:
-        threshold = 0.5
-    else:
-        threshold = 0.0
     step = BatchStep(takes_logits=str(getattr(function, "__module__", "")).startswith("torch.nn."))
     return Loss(name, function, None, threshold=threshold, step=step)
 
@@ -430,17 +414,6 @@ def find_loss_name(loss: Loss) -> str | None:
     if named.labels is not None:
         return named.name
     return next((kind for name, kind in _FUNCTION_NAMES.items() if loss.function is getattr(F, name)), None)
-
-
-def _unknown_loss_error(spec: str) -> OptionsError:
-    """The error for an unknown loss; it suggests similar names first, since there are many."""
-    classes = [name.removesuffix("Loss") for name in torch_losses()]
-    similar = closest_names(spec, [*classes, *LOSSES.names], 3)
-    hint = f"did you mean {' or '.join(similar)}? Known are" if similar else "choose one of"
-    return OptionsError(
-        f"--loss: unknown loss '{spec}': {hint} {', '.join(LOSSES)}, a class of torch.nn with or without 'Loss'"
-        f" ({', '.join(classes)}), or module:callable"
-    )
 
 
 def _from_torch(name: str) -> Loss:

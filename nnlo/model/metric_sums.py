@@ -47,15 +47,9 @@ def update_weight(
 
 
 def compute_means(names: Sequence[str], sums: Sequence[float], samples: float) -> dict[str, float]:
-    """The mean loss and metrics.
+    """The mean loss and metrics by name, from the `sums` over batches with so many `samples`.
 
-    Args:
-        names: the names of the sums.
-        sums: the sums over any batches.
-        samples: the number of samples in these batches.
-
-    Returns:
-        The means by name; NaN for a mean over nothing. An output whose labels are all ignored adds nothing to the loss.
+    A mean over nothing is NaN. An output whose labels are all ignored adds nothing to the loss.
     """
     if not has_weights(names):
         return {name: total / samples if samples else math.nan for name, total in zip(names, sums, strict=True)}

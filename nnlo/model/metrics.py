@@ -36,7 +36,7 @@ from nnlo.model.scores.class_scores import F1, Auc, MeanScore, ScoreByLabels
 from nnlo.model.scores.function_score import FunctionScore
 from nnlo.model.scores.pairing import Aligned, TokenLayout
 from nnlo.model.scores.whole_set import UnpaddedMetric, WholeSetMetric, set_default_padding
-from nnlo.model.user_code import check_name, load_object, user_code
+from nnlo.model.user_code import load_object, user_code
 from nnlo.registry import Registry
 from nnlo.runtime.forks import EndForks
 from nnlo.tensors.placement import copy_to, sum_dtype
@@ -261,17 +261,6 @@ _register(DatasetMetric("auc", Auc, _UncheckedLabels(), mode="max"))
 _register(DatasetMetric("f1", F1, _UncheckedLabels(), mode="max"))
 
 
-def get_metric(name: str, threshold: float = 0.0) -> Metric:
-    """The metric of that name, with the threshold between two classes of a single output; or 'module:callable'.
-
-    Raises OptionsError.
-    """
-    check_name("metrics", name)
-    if ":" in name:
-        return replace(_wrap(name, _load(name)), threshold=threshold)
-    return replace(METRICS[name], threshold=threshold)
-
-
 def get_metrics(names: Iterable[Any] | Mapping[str, Any], loss: Loss) -> tuple[Metric, ...]:
     """The metrics that a user asks for, each once, in the order given.
 
@@ -293,11 +282,17 @@ def get_metrics(names: Iterable[Any] | Mapping[str, Any], loss: Loss) -> tuple[M
     entries = names.items() if isinstance(names, Mapping) else zip(repeat(None), names)
     for position, (name, spec) in enumerate(entries):
         for metric in _expand(name, spec, position + 1):
-            _check_metric_name(metric.name)
+            if not isinstance(metric.name, str) or not metric.name or _RESERVED_NAME.fullmatch(metric.name):
+                fix = "give metrics as {other name: metric}"
+                raise OptionsError(f"a metric cannot be called {metric.name!r} in the history: {fix}")
             is_loaded_again = ":" in metric.name and spec == metric.name
             if metrics.setdefault(metric.name, metric).function is not metric.function and not is_loaded_again:
                 raise OptionsError(f"two metrics are called '{metric.name}': give metrics as a dict, {{name: metric}}")
-    is_multilabel = _is_multilabel(loss)
+    is_multilabel = (  # the loss takes each output for a decision of its own
+        isinstance(loss.labels, ProbabilityLabels)
+        or isinstance(loss.function, (nn.BCELoss, nn.BCEWithLogitsLoss, nn.MultiLabelSoftMarginLoss))
+        or loss.function in (F.binary_cross_entropy, F.binary_cross_entropy_with_logits)
+    )
     return tuple(replace(metric, threshold=loss.threshold, is_multilabel=is_multilabel) for metric in metrics.values())
 
 
@@ -321,7 +316,7 @@ def batch_metrics(metrics: Iterable[Metric]) -> tuple[Metric, ...]:
 def _expand(name: str | None, spec: Any, position: int) -> list[Metric]:
     """The metrics that one item stands for: several if it is a collection, such as torchmetrics' MetricCollection."""
     if isinstance(spec, str) and ":" not in spec:
-        metric = get_metric(spec)
+        metric = METRICS[spec]
         return [metric if name is None else replace(metric, name=name)]
     target = _load(spec) if isinstance(spec, str) else _instantiate(spec, f"metric {position}")
     if _is_accumulator(target) and hasattr(target, "items"):
@@ -330,15 +325,6 @@ def _expand(name: str | None, spec: Any, position: int) -> list[Metric]:
     if name is None:
         name = spec if isinstance(spec, str) else _default_name(target, position)
     return [_wrap(name, target)]
-
-
-def _is_multilabel(loss: Loss) -> bool:
-    """Whether the loss takes each output for a decision of its own."""
-    classes = (nn.BCELoss, nn.BCEWithLogitsLoss, nn.MultiLabelSoftMarginLoss)
-    functions = (F.binary_cross_entropy, F.binary_cross_entropy_with_logits)
-    return (
-        isinstance(loss.labels, ProbabilityLabels) or isinstance(loss.function, classes) or loss.function in functions
-    )
 
 
 def _is_accumulator(target: object) -> bool:
@@ -374,18 +360,14 @@ def _wrap(name: str, target: Any) -> Metric:
     """The metric that a user's function or object computes."""
     scikit_learn.refuse_scorer(target)
     if scikit_learn.is_from_sklearn(target):
-        return _wrap_sklearn(name, target)
+        mode = scikit_learn.read_mode(target)
+        if scikit_learn.is_for_regression(target):
+            return RegressionMetric(name, partial(scikit_learn.compare_values, target), _UncheckedLabels(), mode=mode)
+        return ClassificationMetric(name, partial(scikit_learn.SklearnScore, target), _UncheckedLabels(), mode=mode)
     mode = {True: "max", False: "min", None: None}.get(getattr(target, "higher_is_better", None))
     if _is_accumulator(target):
         return ObjectMetric(name, target, _UncheckedLabels(), mode=mode)
     return CustomMetric(name, with_output_first(target), _UncheckedLabels(), mode=mode)
-
-
-def _wrap_sklearn(name: str, function: Callable[..., Any]) -> Metric:
-    mode = scikit_learn.read_mode(function)
-    if scikit_learn.is_for_regression(function):
-        return RegressionMetric(name, partial(scikit_learn.compare_values, function), _UncheckedLabels(), mode=mode)
-    return ClassificationMetric(name, partial(scikit_learn.SklearnScore, function), _UncheckedLabels(), mode=mode)
 
 
 def _default_name(target: Any, position: int) -> str:
@@ -396,8 +378,3 @@ def _default_name(target: Any, position: int) -> str:
     if name is None:
         return re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", type(target).__name__).lower()
     return f"metric_{position}" if name == "<lambda>" else str(name)
-
-
-def _check_metric_name(name: object) -> None:
-    if not isinstance(name, str) or not name or _RESERVED_NAME.fullmatch(name):
-        raise OptionsError(f"a metric cannot be called {name!r} in the history: give metrics as {{other name: metric}}")

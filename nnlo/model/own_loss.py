@@ -46,16 +46,16 @@ def find_loss_weight(
 ) -> tuple[BatchWeight, bool]:
     """What a batch counts with, and whether that is known to be what the model's loss is the mean over.
 
-    Args:
-        result: What the model has given for the batch, with its loss.
-        recorder: What has watched that forward pass.
-        samples: The number of samples in the batch.
-        run_with: Runs the model on the batch once more, with these labels in the place of `result.labels`.
+    `recorder` has watched the forward pass that has given `result`. `run_with` runs the model on the batch once more,
+    with other labels in the place of `result.labels`.
     """
     logits = result.output
     labels = result.labels
     has_classes = isinstance(labels, Tensor) and labels.dtype is torch.int64 and labels.dim() > 0
-    has_logits = has_classes and isinstance(logits, Tensor) and _are_classes_of(labels, logits)
+    has_logits = has_classes and isinstance(logits, Tensor) and logits.shape[:-1] == labels.shape
+    if has_logits:
+        classes = _counted(labels)
+        has_logits = bool(((classes >= 0) & (classes < logits.shape[-1])).all())
     if has_logits and (weight := _compare_with_cross_entropy(result)):
         return weight, True
     if has_classes:
@@ -68,11 +68,6 @@ def find_loss_weight(
     if has_classes and getattr(logits, "shape", None) != labels.shape:
         is_known &= labels.shape == (samples,) and len(_counted(labels)) == samples
     return BatchWeight.TOKENS if has_logits else BatchWeight.SAMPLES, is_known
-
-
-def _are_classes_of(labels: Tensor, logits: Tensor) -> bool:
-    classes = _counted(labels)
-    return logits.shape[:-1] == labels.shape and bool(((classes >= 0) & (classes < logits.shape[-1])).all())
 
 
 def _counted(labels: Tensor) -> Tensor:
@@ -100,16 +95,11 @@ def _match_target(target: Tensor, labels: Tensor, run_with: Callable[[Any], obje
     if counts_all and counts_next:  # this batch has no first label; one would count if unshifted or behind a prompt
         counts_all = len(target) > labels.numel() or torch.equal(target, labels.flatten())
         if not counts_all and 0 < len(target) == len(_counted(target)):  # selected tokens do not show their places
-            counts_all = _counts_first_labels(labels, run_with)
+            filled = labels.clone()
+            filled[..., 0] = _counted(labels)[0]
+            with TargetRecorder() as recorder:
+                run_with(filled)
+            counts_all = any(torch.equal(_counted(other), _counted(filled)) for other in recorder.targets)
     if counts_all:
         return BatchWeight.TOKENS
     return BatchWeight.NEXT_TOKENS if counts_next else None
-
-
-def _counts_first_labels(labels: Tensor, run_with: Callable[[Any], object]) -> bool:
-    """Whether a cross entropy of the model counts all labels once the first token of each sample has one too."""
-    filled = labels.clone()
-    filled[..., 0] = _counted(labels)[0]
-    with TargetRecorder() as recorder:
-        run_with(filled)
-    return any(torch.equal(_counted(target), _counted(filled)) for target in recorder.targets)

@@ -7,8 +7,8 @@ so the loss is scaled up before the backward pass and the gradient scaled down a
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -65,11 +65,16 @@ class ScaledStep:
         loss, is_final = self._attempt(x, y, sums, samples)
         if is_final:
             return loss
-        with _keep_buffers(self._step.module):  # the batch has entered BatchNorm's statistics already
-            while not is_final:
-                sums.copy_(before)
-                self._gradient.zero_()
-                loss, is_final = self._attempt(x, y, sums, samples)
+        # The batch has entered BatchNorm's statistics already, so the buffers get their present values back.
+        buffers = named_buffers(self._step.module)
+        kept = {name: buffer.clone() for name, buffer in buffers.items() if buffer.layout is torch.strided}
+        while not is_final:
+            sums.copy_(before)
+            self._gradient.zero_()
+            loss, is_final = self._attempt(x, y, sums, samples)
+        for name, buffer in named_buffers(self._step.module).items():
+            if name in kept and kept[name].shape == buffer.shape and not torch.equal(kept[name], buffer):
+                buffer.detach().copy_(kept[name])
         return loss
 
     def state_dict(self) -> dict[str, float]:
@@ -108,16 +113,6 @@ class ScaledStep:
             return True
         self.scale /= 2.0
         return False
-
-
-@contextmanager
-def _keep_buffers(module: nn.Module) -> Iterator[None]:
-    """A context after which the buffers have their values again, unless they have got another shape."""
-    kept = {name: buffer.clone() for name, buffer in named_buffers(module).items() if buffer.layout is torch.strided}
-    yield
-    for name, buffer in named_buffers(module).items():
-        if name in kept and kept[name].shape == buffer.shape and not torch.equal(kept[name], buffer):
-            buffer.detach().copy_(kept[name])
 
 
 def check_amp(step: GradientStep, x: Any, y: Any) -> None:

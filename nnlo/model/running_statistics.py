@@ -121,13 +121,10 @@ class RunningStatistics:
         return effect._replace(decay=effect.decay.exp(), counted=effect.counted.round())
 
     def find_effect(self, before: Statistics, after: Statistics, settings: Tensor) -> BatchEffect:
-        """The effect of the forward passes that have turned `before` into `after`.
+        """The effect of the forward passes that have turned a worker's statistics from `before` into `after`.
 
-        Args:
-            before: A worker's statistics before the passes.
-            after: Its statistics after them.
-            settings: Three rows with a number for each layer: 1 - momentum, or 1 without a momentum; whether the
-                momentum is None; and how often the layer has run, in case it has changed without counting a batch.
+        `settings` has three rows with a number for each layer: 1 - momentum, or 1 without a momentum; whether the
+        momentum is None; and how often the layer has run, in case it has changed without counting a batch.
         """
         kept, is_cumulative, runs = settings
         change = after.values - before.values
@@ -147,10 +144,8 @@ class RunningStatistics:
 
     def chain(self, first: BatchEffect, second: BatchEffect) -> BatchEffect:
         """The effect of the batches of `first`, followed by those of `second`."""
-        faded = first._replace(
-            total=first.total * self._per_statistic(second.decay), weight=first.weight * second.decay
-        )
-        return combine_effects([faded, second])
+        total = first.total * self._per_statistic(second.decay)
+        return combine_effects([first._replace(total=total, weight=first.weight * second.decay), second])
 
     def apply(self, effect: BatchEffect, statistics: Statistics) -> Statistics:
         """The statistics after the batches of `effect`."""

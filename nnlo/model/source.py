@@ -92,7 +92,11 @@ def load_model(spec: str | os.PathLike[str]) -> ModelSpec:
     if text.endswith((".json", *KERAS_SUFFIXES)):
         return load_keras_file(Path(text))
     if text.endswith(".py") or "/" in text or os.sep in text:
-        return _from_file(Path(text))
+        path = Path(text)
+        what = f"model file '{path}'"
+        if not path.is_file():
+            raise OptionsError(f"{what} is not there: give the path of a .py file, or one of {', '.join(ready_made())}")
+        return ModelSource(find_running_script(str(path)) or load_file(path, what), path.stem, what)
     if text not in ready_made():
         raise OptionsError(
             f"unknown model '{text}': choose one of {', '.join(ready_made())}, or give the path of a .py file (--model)"
@@ -119,10 +123,3 @@ def load_keras_json(text: str, custom_objects: Mapping[str, Any] | None = None) 
     """The model in a text that Keras' `to_json()` has returned; otherwise like `load_keras_file`."""
     keras_adapter().require_keras()
     return ModelSpec("model", "json_str", lambda: keras_adapter().read_model(text, custom_objects))
-
-
-def _from_file(path: Path) -> ModelSpec:
-    what = f"model file '{path}'"
-    if not path.is_file():
-        raise OptionsError(f"{what} is not there: give the path of a .py file, or one of {', '.join(ready_made())}")
-    return ModelSource(find_running_script(str(path)) or load_file(path, what), path.stem, what)

@@ -126,10 +126,13 @@ class ModelSpec:
 
         They come from get_model.data_sets, which is a name or several.
         """
-        value = getattr(self.build, "data_sets", ())
+        return self._read_names("data_sets", "data sets")
+
+    def _read_names(self, attribute: str, kind: str) -> tuple[str, ...]:
+        value = getattr(self.build, attribute, ())
         names = (value,) if isinstance(value, str) else value
         if not isinstance(names, (tuple, list)) or not all(isinstance(name, str) for name in names):
-            raise OptionsError(f"{self.what}: get_model.data_sets must be names of data sets, not {value!r}")
+            raise OptionsError(f"{self.what}: get_model.{attribute} must be names of {kind}, not {value!r}")
         return tuple(names)
 
     @property
@@ -167,11 +170,7 @@ class ModelSpec:
 
         The same weights serve for each of their values, so they are not stored with the weights.
         """
-        value = getattr(self.build, "output_params", ())
-        names = (value,) if isinstance(value, str) else value
-        if not isinstance(names, (tuple, list)) or not all(isinstance(name, str) for name in names):
-            raise OptionsError(f"{self.what}: get_model.output_params must be names of parameters, not {value!r}")
-        return tuple(names)
+        return self._read_names("output_params", "parameters")
 
     def drop_output_params(self, params: Mapping[str, Any]) -> dict[str, Any]:
         """Those of `params` that the weights depend on."""
@@ -214,7 +213,8 @@ class ModelSpec:
         train, val = result if isinstance(result, (tuple, list)) and len(result) == 2 else (result, None)
         if train is None:
             raise OptionsError(f"{self.what}: the training data are None: give a Dataset, arrays or HDF5 files")
-        if val is not None and _is_array(train) and _is_array(val) and _have_other_rows(train, val):
+        are_tables = hasattr(train, "columns") and hasattr(val, "columns")  # which may differ in unread columns
+        if _is_array(train) and _is_array(val) and not are_tables and train.shape[1:] != val.shape[1:]:
             raise OptionsError(
                 f"{self.what}: two arrays count as training and validation data, but their rows differ: for "
                 "inputs and labels, give (x, y) as the training data"
@@ -228,9 +228,3 @@ class ModelSpec:
 
 def _is_array(part: Any) -> bool:
     return hasattr(part, "shape") and (hasattr(part, "__array__") or hasattr(part, "tocsr"))
-
-
-def _have_other_rows(first: Any, second: Any) -> bool:
-    """Whether the rows of two arrays differ. Two tables may differ in columns that are not read."""
-    are_tables = hasattr(first, "columns") and hasattr(second, "columns")
-    return not are_tables and first.shape[1:] != second.shape[1:]

@@ -32,7 +32,6 @@ class GradientStep:
     The caller has to zero the gradients.
 
     Args:
-        module: the model.
         loss: the loss, with the step that runs the model.
         metrics: the metrics that are summed along with it.
         amp: the 16-bit type for mixed precision; the loss is computed in full precision even then.
@@ -145,7 +144,12 @@ class GradientStep:
             if step.names and weight and counted:
                 _add_numbers(sums[1 + len(self.metrics) :], result, step.names, step.summed_numbers, counted)
             if result.weight is not None:
-                _add_weights(sums[len(sums) // 2 :], weight, result.counted)
+                weights = sums[len(sums) // 2 :]  # of the loss, and then of the metrics and numbers
+                if counted == weight or not weight:
+                    weights.add_(weight)
+                else:
+                    weights[0].add_(weight)
+                    weights[1:].add_(counted)
         return value
 
     def backward(self, x: Any, y: Any, scale: float = 1.0) -> tuple[Any, Tensor]:
@@ -186,12 +190,10 @@ class BatchScore(NamedTuple):
     """What one batch adds to an `Evaluation`.
 
     Attributes:
-        result: What the step has computed.
         weight: The batch's weight in means.
         sums: Its sums of the loss and the metrics, float64.
         weighted_outputs: The number of outputs, if these are the sums of a weighted loss; else 0.
-        samples: The number of its samples.
-        batch_size: The same, or for a micro-batch the size of its whole batch.
+        batch_size: The number of its `samples`, or for a micro-batch the size of its whole batch.
     """
 
     result: StepResult
@@ -432,15 +434,6 @@ def _add_sums(sums: Tensor, value: Tensor, result: StepResult, metrics: Sequence
         sums[0].add_(value.detach(), alpha=weight)
         for index, metric in enumerate(metrics, 1):
             sums[index].add_(metric(output, labels), alpha=factor)
-
-
-def _add_weights(totals: Tensor, weight: float, counted: float | None) -> None:
-    """Add a batch to the total weights of the loss, which is the first, and of the metrics and numbers."""
-    if counted is None or counted == weight or not weight:
-        totals.add_(weight)
-    else:
-        totals[0].add_(weight)
-        totals[1:].add_(counted)
 
 
 def _add_numbers(

@@ -36,7 +36,11 @@ def user_code(what: str, file: str | None = None) -> Iterator[None]:
         raise
     except (Exception, SystemExit) as error:
         raise_if_io_error(what, error)
-        line = _error_line(file, error)
+        if isinstance(error, SyntaxError) and error.filename == file:
+            line = error.lineno
+        else:
+            frames = traceback.extract_tb(error.__traceback__)
+            line = next((frame.lineno for frame in reversed(frames) if frame.filename == file), None)
         location = f"{what}, line {line}" if line else what
         raise OptionsError(f"{location}: {describe_with_location(error, file)}") from error
 
@@ -131,26 +135,8 @@ def find_running_script(source: str) -> ModuleType | None:
     return script if os.path.realpath(source) == os.path.realpath(script_path) else None
 
 
-def check_name(what: str, value: object) -> None:
-    """Raises OptionsError if `value` is not a name but, for example, the function itself."""
-    if isinstance(value, str):
-        return
-    if callable(value):
-        name = getattr(value, "__name__", type(value).__name__)
-        raise OptionsError(f"{what} must be a name: give 'FILE.py:{name}' or 'module:{name}', not the function itself")
-    raise OptionsError(f"{what} must be a name, not {value!r}")
-
-
 def _add_to_import_path(folder: Path) -> None:
     """Put the folder at the front of the import path, as Python does for a script, unless it is already on it."""
     entry = str(folder)
     if entry not in sys.path:
         sys.path.insert(0, entry)
-
-
-def _error_line(file: str | None, error: BaseException) -> int | None:
-    """The innermost line of `file` in the exception's traceback, or the line of its syntax error."""
-    if isinstance(error, SyntaxError) and error.filename == file:
-        return error.lineno
-    frames = traceback.extract_tb(error.__traceback__)
-    return next((frame.lineno for frame in reversed(frames) if frame.filename == file), None)

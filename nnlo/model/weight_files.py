@@ -127,8 +127,7 @@ def load_weights(model: nn.Module, path: Path, *, varying: Collection[str] = ())
 
 def adopt_archive_names(model: nn.Module, path: Path) -> None:
     """Note the names of the data that a file of Keras was trained on. `model` has just got its weights."""
-    provenance = read_provenance(path) or _read_twin_provenance(model, path)
-    _adopt_provenance(model, provenance)
+    _adopt_provenance(model, read_provenance(path) or _read_twin_provenance(model, path))
 
 
 def _read_twin_provenance(model: nn.Module, path: Path) -> dict[str, Any]:
@@ -138,9 +137,8 @@ def _read_twin_provenance(model: nn.Module, path: Path) -> dict[str, Any]:
         if "names" not in provenance:
             continue
         with suppress(DataError):  # the user has not asked for this file
-            stored = {
-                compute_checksum(value) for value in read_weights_file(twin).values() if isinstance(value, Tensor)
-            }
+            tensors = read_weights_file(twin).values()
+            stored = {compute_checksum(value) for value in tensors if isinstance(value, Tensor)}
             if all(compute_checksum(weights) in stored for weights in model.parameters() if weights.requires_grad):
                 return provenance
     return {}
@@ -201,7 +199,14 @@ def load_stored_state(model: nn.Module, stored: Mapping[str, Any], path: Path, v
         raise DataError(f"weights file '{path}' does not fit the model at {name}: {_MISMATCH_ADVICE}") from error
     state.update(_restore_extra_state(model_state, state, metadata.get(EXTRA_KEY, {}), path))
     attributes = {name: state.pop(name) for name in list(state) if name.startswith(ATTRIBUTE_PREFIX)}
-    state.update(_omitted_tensors(model_state, metadata.get(OMITTED_KEY, {}), path))
+    for name, checksum in metadata.get(OMITTED_KEY, {}).items():  # the model keeps what the file leaves out
+        if name in model_state:
+            tensor = state[name] = model_state[name]
+            if not is_lazy(tensor) and compute_checksum(tensor) != checksum:
+                raise DataError(
+                    f"weights file '{path}' has only what was trained, and the model's {name} is not as it was in that"
+                    " training: have get_model() build the same frozen weights, with the same --seed"
+                )
     state.update(_missing_tied_tensors(model_state, state))
     state.update({name: model_state[name] for name in varying if name in model_state and name not in state})
     new_buffers = [*find_provenance(stored).get(NEW_BUFFERS_KEY, ()), *varying]
@@ -272,18 +277,6 @@ def _restore_extra_state(
     return restored
 
 
-def _omitted_tensors(model_state: Mapping[str, Any], checksums: Mapping[str, int], path: Path) -> dict[str, Tensor]:
-    """The model's own tensors for those that the file leaves out. Raises DataError if they have other values."""
-    tensors = {name: model_state[name] for name in checksums if name in model_state}
-    for name, tensor in tensors.items():
-        if not is_lazy(tensor) and compute_checksum(tensor) != checksums[name]:
-            raise DataError(
-                f"weights file '{path}' has only what was trained, and the model's {name} is not as it was in that"
-                " training: have get_model() build the same frozen weights, with the same --seed"
-            )
-    return tensors
-
-
 def read_weights_file(path: Path) -> dict[str, Any]:
     """The tensors of a file by name, on the CPU. Runs no code from the file. Raises DataError."""
     if not is_file(path):
@@ -296,7 +289,14 @@ def read_weights_file(path: Path) -> dict[str, Any]:
         raise
     except Exception as error:
         raise_if_io_error(path, error)
-        raise _unreadable_error(path, error) from error
+        if path.suffix not in _SUFFIXES:
+            fault = f"'{path}' is not a .safetensors or .pt file of weights: give such a file"
+        elif "TorchScript" in str(error):
+            fault = f"'{path}' is a whole model in TorchScript: give the file of its weights"
+        else:  # without torch's advice to unpickle the file, which would run its code
+            detail = "" if isinstance(error, pickle.UnpicklingError) else f" ({describe_error(error)})"
+            fault = f"weights file '{path}' is damaged, or holds more than tensors{detail}: {_SAVE_ADVICE}"
+        raise DataError(f"{fault} ({_FLAGS})") from error
     if not isinstance(state, dict) or not all(isinstance(name, str) for name in state):
         raise DataError(f"weights file '{path}' holds no state_dict: {_SAVE_ADVICE}")
     return state
@@ -331,16 +331,6 @@ def _read_safetensors(path: Path) -> dict[str, Any]:
     return state
 
 
-def _unreadable_error(path: Path, error: Exception) -> DataError:
-    """The error for a file that cannot be read, without torch's advice to unpickle it, which would run its code."""
-    if path.suffix not in _SUFFIXES:
-        return DataError(f"'{path}' is not a .safetensors or .pt file of weights: give such a file ({_FLAGS})")
-    if "TorchScript" in str(error):
-        return DataError(f"'{path}' is a whole model in TorchScript: give the file of its weights ({_FLAGS})")
-    detail = "" if isinstance(error, pickle.UnpicklingError) else f" ({describe_error(error)})"
-    return DataError(f"weights file '{path}' is damaged, or holds more than tensors{detail}: {_SAVE_ADVICE} ({_FLAGS})")
-
-
 def _missing_tied_tensors(model_state: Mapping[str, Any], state: Mapping[str, Any]) -> dict[str, Tensor]:
     """The tensors that `state` lacks because it stores tied ones under one name only, as safetensors files do."""
     keys = {name: memory_key(name, value) for name, value in model_state.items() if isinstance(value, Tensor)}
@@ -350,9 +340,8 @@ def _missing_tied_tensors(model_state: Mapping[str, Any], state: Mapping[str, An
 
 def _list_mismatches(model_state: Mapping[str, Any], state: Mapping[str, Any], buffers: set[str]) -> list[str]:
     """A short text for each tensor that is missing, unknown or of another shape. A model may resize its `buffers`."""
-    fixed = {
-        name: value for name, value in model_state.items() if _has_fixed_shape(name, value) and name not in buffers
-    }
+    tensors = {name: value for name, value in model_state.items() if isinstance(value, Tensor) and not is_lazy(value)}
+    fixed = {name: value for name, value in tensors.items() if not (name in buffers or name.endswith("_extra_state"))}
     return [
         *(f"it lacks {name}" for name in model_state if name not in state),
         *(f"the model has no {name}" for name in state if name not in model_state),
@@ -362,10 +351,6 @@ def _list_mismatches(model_state: Mapping[str, Any], state: Mapping[str, Any], b
             if name in state and _format_shape(state[name]) != _format_shape(value)
         ),
     ]
-
-
-def _has_fixed_shape(name: str, value: Any) -> bool:
-    return isinstance(value, Tensor) and not is_lazy(value) and not name.endswith("_extra_state")
 
 
 def _format_shape(value: Any) -> str:

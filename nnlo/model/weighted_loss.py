@@ -33,12 +33,7 @@ class OutputScale(NamedTuple):
 
 
 class WeightedLoss(Loss, ABC):
-    """A loss that measures itself and the metrics with weights.
-
-    Args:
-        unweighted: the loss as it was named.
-        outputs: the number of the model's outputs.
-    """
+    """A loss that measures itself and the metrics with weights, for a model with so many `outputs`."""
 
     def __init__(self, unweighted: Loss, outputs: int = 1) -> None:
         super().__init__(**{**vars(unweighted), "unreduced": None})
@@ -90,11 +85,8 @@ class LabelWeightedLoss(WeightedLoss):
     the weights in the batch: it is never zero or negative, and the gradients of the parts of a batch, averaged by their
     numbers of samples, are the gradient of the whole.
 
-    Args:
-        unweighted: the named loss.
-        weighting: the weighting options.
-        scales: for each output, from the training labels. Without them, the loss can be checked and,
-            unless its class weights are balanced, evaluated.
+    The `scales` of the outputs come from the training labels. Without them, the loss can be checked and, unless its
+    class weights are balanced, evaluated.
     """
 
     def __init__(self, unweighted: Loss, weighting: Weighting, scales: Sequence[OutputScale] = ()) -> None:
@@ -112,11 +104,7 @@ class LabelWeightedLoss(WeightedLoss):
         return OutputScale(self.weighting.explicit_class_weights(form.classes), 1.0)
 
     def forms(self, output: Tensors, target: Tensors) -> list[LabelForm]:
-        """The form of the labels of each output.
-
-        Raises:
-            OptionsError: if the weights do not apply to them, or the numbers of outputs and label arrays differ.
-        """
+        """The form of the labels of each output. Raises OptionsError if the labels or the weights do not fit."""
         labels, _ = self.weighting.split(target)
         return [LabelForm.of(self, self.weighting, *pair) for pair in pair_outputs(output, labels)]
 
@@ -171,13 +159,6 @@ class ModuleWeightedLoss(WeightedLoss):
         is_smoothed = getattr(self.function, "label_smoothing", 0) > 0
         return is_smoothed and weights is not None and not read_on_host(weights).all()
 
-    @staticmethod
-    def can_wrap(loss: Loss) -> bool:
-        """Whether `loss` is such an instance, which takes the mean as torch does."""
-        forward = getattr(type(loss.function), "forward", None)
-        is_torchs = forward in (nn.CrossEntropyLoss.forward, nn.NLLLoss.forward)
-        return loss.labels is None and is_torchs and getattr(loss.function, "reduction", None) == "mean"
-
     def weigh_on_host(self, target: Tensors) -> float:
         labels = read_on_host(first_tensor(target))
         if labels.is_floating_point():
@@ -221,7 +202,9 @@ class ModuleWeightedLoss(WeightedLoss):
                 weight = (counts * class_weights[labels.long()].unsqueeze(1)).sum()
             host_weight = weight if target.is_cpu else self.weigh_on_host(target)
             if host_weight == 0:  # torch divides by 0; see `GradientStep.divisor`
-                value = self._add_up(output, target) if self.has_weightless_terms else output.clamp(0, 0).sum() * 0
+                summing = copy.copy(self.function)
+                summing.reduction = "sum"
+                value = summing(output, target) if self.has_weightless_terms else output.clamp(0, 0).sum() * 0
                 total = value.to(dtype)
         terms = [(value.to(dtype) * weight if total is None else total, weight)]
         for metric in metrics:
@@ -231,12 +214,6 @@ class ModuleWeightedLoss(WeightedLoss):
                 terms.append(_weighted_term(metric.scores(output.detach(), labels), counts))
         return value, _as_sums(terms)
 
-    def _add_up(self, output: Tensor, target: Tensor) -> Tensor:
-        summing = copy.copy(self.function)
-        summing.reduction = "sum"
-        total: Tensor = summing(output, target)
-        return total
-
 
 def apply_weighting(loss: Loss, metrics: Sequence[Metric], weighting: Weighting) -> Loss:
     """The loss with the weights that are asked for, or that it has itself; `loss` if there are none.
@@ -245,7 +222,9 @@ def apply_weighting(loss: Loss, metrics: Sequence[Metric], weighting: Weighting)
         OptionsError: if weights are asked for, and the loss or a metric cannot take them.
     """
     if not weighting.flags:
-        return ModuleWeightedLoss(loss) if ModuleWeightedLoss.can_wrap(loss) else loss
+        is_torchs = getattr(type(loss.function), "forward", None) in (nn.CrossEntropyLoss.forward, nn.NLLLoss.forward)
+        takes_mean = loss.labels is None and is_torchs and getattr(loss.function, "reduction", None) == "mean"
+        return ModuleWeightedLoss(loss) if takes_mean else loss
     if loss.step.function(validates=True):
         raise OptionsError(f"{weighting.flags}: a step computes its own loss: weight it there, and drop the option")
     loss = name_torch_loss(loss)

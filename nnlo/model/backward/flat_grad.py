@@ -12,8 +12,8 @@ Outside that pass, `grad` is torch's, so a step may call `backward()` and `zero_
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
 import torch
@@ -75,12 +75,10 @@ class FlatGradients:
         for parameter, slot in zip(self._parameters, layout.parameters, strict=True):
             view = slot.view(vector)
             parameter.grad = None
-            if any(map(is_users_hook, (accumulation_hooks(parameter) or {}).values())):
+            is_hooked = any(map(is_users_hook, (accumulation_hooks(parameter) or {}).values()))
+            if is_hooked:
                 self._hooked[len(self._large_views)] = (slot.name, parameter)
-                is_small = False
-            else:
-                is_small = slot.size < LARGE
-            if is_small and parameter.dtype == vector.dtype and parameter.is_contiguous():
+            if not is_hooked and slot.size < LARGE and parameter.dtype == vector.dtype and parameter.is_contiguous():
                 view = view.data  # with a version counter of its own, which tells whether torch has added to it
                 self._small_views.append(view)
                 self._small_offsets.append(slot.offset)
@@ -124,27 +122,13 @@ class FlatGradients:
         """Say that the next backward pass is the last one of this batch."""
         self._is_next_last = True
 
-    def _list_written(self) -> set[int]:
-        """The offsets of the parameters that have got a gradient since `begin`."""
-        small = zip(self._small_views, self._versions, self._small_offsets, strict=True)
-        written = {offset for view, version, offset in small if tensor_version(view) != version}
-        return written | {self._large_offsets[index] for index in self._written}
-
     def backward(self, loss: Tensor) -> None:
         """As `loss.backward()`, but huge linear layers write their gradients straight into the vector."""
         for index, (_, hooked) in self._hooked.items():
             self._hooked_versions[index] = tensor_version(hooked)
-        with self._collecting():
-            self._follow_pass(loss)
-            leaves = self._register_direct_hooks(AutogradGraph(loss)) if self._direct_candidates else None
-            with self.during_backward():
-                torch.autograd.backward(loss, inputs=leaves)
-
-    @contextmanager
-    def _collecting(self) -> Iterator[None]:
-        """A context in which gradients go into the vector, beginning with those that the step has left."""
         self._is_collecting = True
         try:
+            # The vector begins with the gradients that the step has left.
             for parameter, view in zip(self._small_parameters, self._small_views, strict=True):
                 if parameter.grad is not None:
                     view.add_(parameter.grad)
@@ -152,7 +136,10 @@ class FlatGradients:
             for index, parameter in enumerate(self._large_parameters):
                 if parameter.grad is not None:
                     self._store_gradient(index, parameter)
-            yield
+            self._follow_pass(loss)
+            leaves = self._register_direct_hooks(AutogradGraph(loss)) if self._direct_candidates else None
+            with self.during_backward():
+                torch.autograd.backward(loss, inputs=leaves)
         finally:
             self._is_collecting = False
             for parameter in self._small_parameters:
@@ -164,7 +151,10 @@ class FlatGradients:
             self._tracker.begin()
         self._is_next_last = False
         if self._tracker and (unused := self._tracker.skip_unused(loss)):
-            written = self._list_written()  # by earlier micro-batches
+            # Earlier micro-batches may have given them a gradient.
+            small = zip(self._small_views, self._versions, self._small_offsets, strict=True)
+            written = {offset for view, version, offset in small if tensor_version(view) != version}
+            written |= {self._large_offsets[index] for index in self._written}
             for slot in (self.layout.parameters[index] for index in unused):
                 if slot.offset not in written:
                     mark_missing(slot.view(self.vector))

@@ -21,8 +21,6 @@ class GradientTracker:
     the first pass is only watched, and once a pass has shown such steps, no part counts as complete any more.
 
     Args:
-        parameters: The parameters that are trained.
-        layout: Their layout.
         nbytes: The size of a part; see `split_into_runs`.
         on_gradient: Called with the index of each parameter that gets a gradient.
 

@@ -9,7 +9,7 @@ NNLO_DIRECT_LINEAR_GRAD=0 switches all this off.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -32,7 +32,7 @@ class AutogradGraph:
         pending = list(self._consumers)
         while pending:
             node = pending.pop()
-            for operand in _operands(node):
+            for operand in (operand for operand, _ in node.next_functions if operand is not None):
                 if operand not in self._consumers:
                     pending.append(operand)
                 self._consumers.setdefault(operand, []).append(node)
@@ -64,13 +64,9 @@ class AutogradGraph:
             return None
         x = _saved_tensor(node, _INPUT_NAMES[node.name()])
         factor = _saved_tensor(node, "mat2")
-        if x is None or factor is None or _has_tensor_hooks(factor) or _has_tensor_hooks(weight):
+        if x is None or factor is None or any(backward_hooks(one) or one.retains_grad for one in (factor, weight)):
             return None
-        skipped = (
-            register
-            for skipped_node in (transposed, leaf)
-            for register in (skipped_node.register_prehook, skipped_node.register_hook)
-        )
+        skipped = (transposed.register_prehook, transposed.register_hook, leaf.register_prehook, leaf.register_hook)
         return None if any(map(_has_node_hooks, (node.register_hook, *skipped))) else (node, x.detach())
 
     def _only_consumer(self, node: Any) -> Any:
@@ -78,18 +74,10 @@ class AutogradGraph:
         return consumers[0] if len(consumers) == 1 else None
 
 
-def _operands(node: Any) -> Iterator[Any]:
-    return (operand for operand, _ in node.next_functions if operand is not None)
-
-
 def _saved_tensor(node: Any, name: str) -> Tensor | None:
     """A tensor that a node has kept, unless it is no ordinary one, or has to be restored first, as by a checkpoint."""
     tensor = None if is_packed(node, name) else saved_argument(node, name)
     return tensor if type(tensor) is Tensor and tensor.layout is torch.strided else None
-
-
-def _has_tensor_hooks(tensor: Tensor) -> bool:
-    return bool(backward_hooks(tensor)) or tensor.retains_grad
 
 
 def _has_node_hooks(register: Callable[[Callable[..., None]], RemovableHandle]) -> bool:

@@ -92,7 +92,9 @@ class _Gathered(torch.autograd.Function):
         blocks = []
         for gradient, lengths, (shape, dtype, device) in zip(gradients, context.lengths, context.forms, strict=True):
             whole = torch.zeros(shape, dtype=dtype, device=device) if gradient is None else gradient.to_dense()
-            blocks.append(_cut_by_worker(whole, lengths))
+            if min(lengths) < max(lengths):
+                whole = pad_sequence(list(torch.split(whole, lengths)), batch_first=True)
+            blocks.append(whole.reshape(len(lengths), whole.numel() // len(lengths)))  # a row for each worker
         rows = blocks[0] if len(blocks) == 1 else torch.cat([block.to(blocks[0].device) for block in blocks], 1)
         if not flow.is_counted():  # unlike `zero_`, this keeps the graphs of all derivatives, and so their collectives
             rows = rows.masked_fill(rows.new_ones((), dtype=torch.bool), 0)
@@ -109,14 +111,6 @@ class _Gathered(torch.autograd.Function):
         if is_derivative:
             _follow(context, results)
         return None, None, None, *results
-
-
-def _cut_by_worker(gradient: Tensor, lengths: list[int]) -> Tensor:
-    """Return a matrix whose row i has the gradient of the rows of worker i, filled up with zeros."""
-    longest = max(lengths)
-    if min(lengths) < longest:
-        gradient = pad_sequence(list(torch.split(gradient, lengths)), batch_first=True)
-    return gradient.reshape(len(lengths), gradient.numel() // len(lengths))
 
 
 def _exchange(rows: Tensor, flags: list[bool], flow: Backflow, is_derivative: bool) -> tuple[Tensor, list[bool]]:

@@ -23,12 +23,7 @@ from nnlo.torch_compat import is_in_func_transform, read_nll_divisor
 
 
 class Divisor(NamedTuple):
-    """What a loss is the mean over.
-
-    Attributes:
-        weight: The sum of the class weights of the labels that are not ignored.
-        labels: The number of these labels.
-    """
+    """What a loss is the mean over: the sum of the class weights of the labels that count, and their number."""
 
     weight: float
     labels: float
@@ -94,12 +89,11 @@ class DivisorRecorder(TorchFunctionMode):
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
         result = func(*args, **(kwargs or {}))
-        if (func is F.cross_entropy or func is F.nll_loss) and self._may_be_loss(result):
-            self._record(*args, **(kwargs or {}))
+        if func is F.cross_entropy or func is F.nll_loss:
+            may_be_loss = result.requires_grad if self._trains else not is_in_func_transform(result)
+            if may_be_loss:
+                self._record(*args, **(kwargs or {}))
         return result
-
-    def _may_be_loss(self, result: Tensor) -> bool:
-        return result.requires_grad if self._trains else not is_in_func_transform(result)
 
     def _record(
         self,

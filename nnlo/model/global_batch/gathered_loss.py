@@ -119,7 +119,8 @@ def join_result(loss: Loss, result: StepResult, samples: int, parts: Parts, pads
     weight = parts.weights[parts.own]
     factor = sum(parts.weights) / weight if weight else 0.0
     own = parts.joining.pack_own(read_loss_part(result, samples, ListMemory()))
-    scaled = zip(parts.by_tensor(), (_scale_gradient(tensor, factor) for tensor in own), strict=True)
+    own = [_ScaledGradient.apply(one, factor) if one.requires_grad else one for one in own]  # type: ignore[no-untyped-call]
+    scaled = zip(parts.by_tensor(), own, strict=True)
     rows = [part.join(_pad_like(part.select(tensor), part.rows[parts.own], pads_at_start)) for part, tensor in scaled]
     joined = replace_loss_inputs(result, parts.joining.fill(get_loss_inputs(result), rows))
     if criterion := joined.criterion:
@@ -140,10 +141,6 @@ def _pad_like(own: Tensor, received: Tensor, at_start: bool) -> Tensor:
     ends = padded.shape if at_start else own.shape
     padded[tuple(slice(end - size, end) for end, size in zip(ends, own.shape, strict=True))] = own
     return padded
-
-
-def _scale_gradient(tensor: Tensor, factor: float) -> Any:
-    return _ScaledGradient.apply(tensor, factor) if tensor.requires_grad else tensor  # type: ignore[no-untyped-call]
 
 
 class _ScaledGradient(torch.autograd.Function):

@@ -18,15 +18,12 @@ from nnlo.tensors.structure import list_arrays
 
 @contextmanager
 def watch_time_axis(models: Iterable[nn.Module], part: Any, rows: int, report: Callable[[str], None]) -> Iterator[None]:
-    """Within this context, call `report` if a layer takes the rows of a batch for the steps of sequences.
+    """Within this context, `report` gets a text if a layer takes the rows of a batch for the steps of sequences.
 
-    Args:
-        models: Have the layers.
-        part: A worker's part of a batch, which was cut along the first axis.
-        rows: The length of that axis.
-        report: Gets the finding, in words.
+    `part` is a worker's part of a batch, which was cut along the first axis, and has so many `rows`.
     """
-    shapes = {tuple(array.shape[:2]) for array in list_arrays(part) if array.ndim > 1 and not _is_nested(array)}
+    arrays = [array for array in list_arrays(part) if not (isinstance(array, Tensor) and array.is_nested)]
+    shapes = {tuple(array.shape[:2]) for array in arrays if array.ndim > 1}
     # With one row, or as many as the next axis has, a layer's input looks the same if the model has transposed it.
     shapes = {shape for shape in shapes if 1 < shape[0] == rows != shape[1]}
 
@@ -47,7 +44,3 @@ def watch_time_axis(models: Iterable[nn.Module], part: Any, rows: int, report: C
             if shapes and isinstance(layer, nn.RNNBase | nn.MultiheadAttention) and not layer.batch_first:
                 hooks.enter_context(watch_first_call(layer))
         yield
-
-
-def _is_nested(array: Any) -> bool:
-    return isinstance(array, Tensor) and array.is_nested

@@ -40,18 +40,16 @@ _Gaps = dict[int, tuple[int, ...]]
 def find_ignored_label(loss: Tensor, inputs: Sequence[Tensor], calls: Sequence[CrossEntropyCall]) -> int | None:
     """Return the label to pad with; None if padding could change the loss.
 
-    Args:
-        loss: The loss of a batch, with its graph.
-        inputs: The outputs and labels that it was computed from.
-        calls: The cross entropies that it has called.
+    `loss` has its graph, and was computed from the outputs and labels in `inputs` by the cross entropies in `calls`.
     """
     labels = [tensor for tensor in inputs if not tensor.requires_grad]
     ends = {call.result.grad_fn for call in calls if any(_takes(call, tensor) for tensor in labels)}
     read_otherwise = set(walk_graph([loss.grad_fn], ends.__contains__))
     if any(tensor.dim() > 1 and tensor.grad_fn in read_otherwise for tensor in inputs):
         return None
-    ignored = {_find_ignore_index(calls, tensor) for tensor in labels if tensor.dim() > 1}
-    return ignored.pop() if len(ignored) == 1 else None
+    ignored = [{call.ignore_index for call in calls if _takes(call, tensor)} for tensor in labels if tensor.dim() > 1]
+    is_one_label = ignored and len(ignored[0]) == 1 and all(own == ignored[0] for own in ignored)
+    return min(ignored[0]) if is_one_label else None
 
 
 def list_compared_inputs(inputs: Sequence[Tensor], calls: Sequence[CrossEntropyCall]) -> list[tuple[int, int]]:
@@ -65,11 +63,6 @@ def list_compared_inputs(inputs: Sequence[Tensor], calls: Sequence[CrossEntropyC
         labels = [position for position, tensor in enumerate(inputs) if _takes(call, tensor)]
         pairs.update(product(outputs, labels))
     return sorted(pairs)
-
-
-def _find_ignore_index(calls: Sequence[CrossEntropyCall], labels: Tensor) -> int | None:
-    ignored = {call.ignore_index for call in calls if _takes(call, labels)}
-    return ignored.pop() if len(ignored) == 1 else None
 
 
 def _takes(call: CrossEntropyCall, labels: Tensor) -> bool:
@@ -86,27 +79,19 @@ def _takes(call: CrossEntropyCall, labels: Tensor) -> bool:
 def find_padded_side(whole: Sequence[Tensor], samples: Sequence[Sequence[Tensor]], ignored_label: int) -> str:
     """Return where a batch has the ignored label as its padding, "end" or "start"; "" if that does not show.
 
-    Args:
-        whole: The label tensors of the batch.
-        samples: Those of each of its samples, collated alone.
-        ignored_label: The label that the loss ignores.
+    `whole` has the label tensors of the batch, and `samples` those of each of its samples, collated alone.
     """
     for side in ("end", "start"):
-        paddings = [
-            _select_padding(batch[row : row + 1], alone, side == "start")
-            for row, tensors in enumerate(samples)
-            for batch, alone in zip(whole, tensors, strict=True)
-            if batch.shape[1:] != alone.shape[1:]
-        ]
+        paddings = []  # the labels that each sample has in its row of the batch, but not alone
+        for row, tensors in enumerate(samples):
+            for batch, alone in zip(whole, tensors, strict=True):
+                if batch.shape[1:] != alone.shape[1:]:
+                    gaps = [wide - size for wide, size in zip(batch.shape[1:], alone.shape[1:], strict=True)]
+                    is_padding = _pad(torch.zeros_like(alone, dtype=torch.bool), gaps, True, side == "start")
+                    paddings.append(batch[row : row + 1][is_padding])
         if paddings and all((padding == ignored_label).all() for padding in paddings):
             return side
     return ""
-
-
-def _select_padding(row: Tensor, alone: Tensor, at_start: bool) -> Tensor:
-    """Return the labels that a sample has in its `row` of a batch, but not `alone`."""
-    gaps = [wide - size for wide, size in zip(row.shape[1:], alone.shape[1:], strict=True)]
-    return row[_pad(torch.zeros_like(alone, dtype=torch.bool), gaps, True, at_start)]
 
 
 def _pad(tensor: Tensor, gaps: Sequence[int], value: int, at_start: bool) -> Tensor:

@@ -26,14 +26,10 @@ def list_holders(model: nn.Module) -> Iterator[tuple[str, Any]]:
     for path, owner in named_owners(model):
         yield saved_name(path), owner
         for name, value in list_attributes(owner).items():
-            if _is_helper(value):
+            if type(value) in SCALARS or isinstance(value, (nn.Module, Dataset)) or not is_holder(value):
+                continue
+            if not is_writer(value) and any(map(list_plain_tensors, list_attributes(value).values())):
                 yield saved_name(f"{path}.{name}".lstrip(".")), value
-
-
-def _is_helper(value: Any) -> bool:
-    if type(value) in SCALARS or isinstance(value, (nn.Module, Dataset)) or not is_holder(value) or is_writer(value):
-        return False
-    return any(map(list_plain_tensors, list_attributes(value).values()))
 
 
 def list_attributes(holder: Any) -> dict[str, Any]:
@@ -52,11 +48,7 @@ def list_plain_tensors(value: Any) -> list[Tensor]:
 class ReadRecorder(TorchFunctionMode):
     """Notes which tensors a pass depends on: it computes with their values, or overwrites only a part of them.
 
-    Args:
-        tensors: The tensors to watch, by the path of their attribute.
-
-    Attributes:
-        read: The paths with such a tensor.
+    The `tensors` to watch are given by the paths of their attributes, and `read` gets the paths with such a tensor.
     """
 
     def __init__(self, tensors: Mapping[str, Sequence[Tensor]]) -> None:
@@ -74,7 +66,9 @@ class ReadRecorder(TorchFunctionMode):
         kwargs = kwargs or {}
         name = getattr(func, "__name__", "")
         result = func(*args, **kwargs)
-        is_total_write = name in _TOTAL_WRITES or (name == "__setitem__" and _selects_all(args[1]))
+        index = args[1] if name == "__setitem__" else None
+        selects_all = index is Ellipsis or (isinstance(index, slice) and index == slice(None))
+        is_total_write = name in _TOTAL_WRITES or selects_all
         target = args[0] if is_total_write and args else kwargs.get("out")
         is_in_place = (name.endswith("_") and not name.endswith("__")) or name.startswith(("__i", "__setitem"))
         outputs = {_find_storage(tensor) for tensor in list_plain_tensors(result)}
@@ -88,10 +82,6 @@ class ReadRecorder(TorchFunctionMode):
             overwritten = self._watched.pop(_find_storage(target), ())
             self.read.update(path for path, tensor in overwritten if target.numel() < tensor.numel())
         return result
-
-
-def _selects_all(index: Any) -> bool:
-    return index is Ellipsis or (isinstance(index, slice) and index == slice(None))
 
 
 def _find_storage(tensor: Tensor) -> int:

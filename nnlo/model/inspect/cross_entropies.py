@@ -53,11 +53,8 @@ class TargetRecorder(TorchFunctionMode):
         result = func(*args, **kwargs)
         has_class_numbers = func in (F.cross_entropy, F.nll_loss) and not args[1].is_floating_point()
         if has_class_numbers and not is_in_func_transform(result):  # tensors cannot be read outside their vmap
-            self._record(args[0], args[1], kwargs["ignore_index"], result)
+            top_scores, top_classes = (top.flatten() for top in args[0].detach().max(1 if args[0].dim() > 1 else 0))
+            target = args[1].flatten().long().clone()
+            self.calls.append(CrossEntropyCall(target, kwargs["ignore_index"], result, top_scores, top_classes))
         self.has_ctc_mean |= func is F.ctc_loss and kwargs["reduction"] == "mean"
         return result
-
-    def _record(self, scores: Tensor, target: Tensor, ignore_index: int, result: Tensor) -> None:
-        top = scores.detach().max(1 if scores.dim() > 1 else 0)
-        target = target.flatten().long().clone()
-        self.calls.append(CrossEntropyCall(target, ignore_index, result, top.values.flatten(), top.indices.flatten()))

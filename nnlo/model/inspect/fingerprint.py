@@ -8,13 +8,12 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from nnlo.model.inspect.state import LARGE, has_escaped
+from nnlo.model.inspect.state import LARGE, has_escaped, read_version
 from nnlo.model.inspect.walker import CONTAINERS, count_items, list_members, walk
 from nnlo.tensors.hooks import list_users_hooks
 from nnlo.tensors.loss_modules import is_of_loss
 from nnlo.tensors.named import compute_checksum, named_tensors
 from nnlo.tensors.structure import is_dense
-from nnlo.torch_compat import tensor_version
 
 
 def _identify(value: object) -> tuple[int, object]:
@@ -59,7 +58,7 @@ def describe_state(module: nn.Module) -> list[object]:
         elif isinstance(value, CONTAINERS):
             state.append(count_items(value))
         elif isinstance(value, Tensor) and not isinstance(value, nn.Parameter):
-            state.append((_identify(value), 0 if value.is_inference() else tensor_version(value)))
+            state.append((_identify(value), read_version(value)))
             # A write through `.data` leaves the version as it is.
             if is_dense(value) and value.numel() < LARGE and not has_escaped(value):
                 state.append(compute_checksum(value))

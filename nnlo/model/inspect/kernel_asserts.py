@@ -52,14 +52,12 @@ class _ArgumentChecker(find_eager_dispatch_mode()):  # type: ignore[misc]
         if name in _COMPOSITES:
             with self:
                 return operator.decompose(*args, **kwargs)
-        if name in _CHECKS and not (args[0].is_cpu or args[0].is_meta or _is_capturing(args[0])):
-            _CHECKS[name](*args)
+        if name in _CHECKS and not (args[0].is_cpu or args[0].is_meta):
+            # A wait for the device would spoil a CUDA graph that the model is recording.
+            is_capturing = args[0].is_cuda and torch.cuda.is_current_stream_capturing()
+            if not is_capturing:
+                _CHECKS[name](*args)
         return operator(*args, **kwargs)
-
-
-def _is_capturing(tensor: Tensor) -> bool:
-    """Whether the model is recording a CUDA graph of its own, which a wait for the device would spoil."""
-    return tensor.is_cuda and torch.cuda.is_current_stream_capturing()
 
 
 def _check_range(indices: Tensor, size: int, allows_negative: bool = False) -> None:
@@ -80,16 +78,8 @@ def _check_indexing(tensor: Tensor, indices: Sequence[Tensor | None], *_: Any) -
         dim += index.dim() if index is not None and is_mask else 1
 
 
-def _check_along(tensor: Tensor, dim: int, index: Tensor, *_: Any) -> None:
-    _check_range(index, tensor.size(dim) if tensor.dim() else 1)
-
-
-def _check_filled(tensor: Tensor, dim: int, index: Tensor, *_: Any) -> None:
-    _check_range(index, tensor.size(dim) if tensor.dim() else 1, allows_negative=True)
-
-
-def _check_flat(tensor: Tensor, index: Tensor, *_: Any) -> None:
-    _check_range(index, tensor.numel(), allows_negative=True)
+def _check_along(tensor: Tensor, dim: int, index: Tensor, *_: Any, allows_negative: bool = False) -> None:
+    _check_range(index, tensor.size(dim) if tensor.dim() else 1, allows_negative)
 
 
 def _check_rows(weight: Tensor, indices: Tensor, *_: Any) -> None:
@@ -98,10 +88,6 @@ def _check_rows(weight: Tensor, indices: Tensor, *_: Any) -> None:
 
 def _check_classes(scores: Tensor, target: Tensor, weight: Any, reduction: int, ignore_index: int) -> None:
     _check_range(target[target != ignore_index], scores.size(min(1, scores.dim() - 1)))
-
-
-def _check_margin_classes(scores: Tensor, target: Tensor, *_: Any) -> None:
-    _check_range(target, scores.size(-1))
 
 
 def _check_source(tensor: Tensor, mask: Tensor, source: Tensor) -> None:
@@ -130,11 +116,13 @@ _CHECKS: dict[str, Callable[..., None]] = {
     **dict.fromkeys(("index", "index_put", "_index_put_impl"), _check_indexing),
     **dict.fromkeys(("index_select", "index_add", "index_copy", "index_reduce"), _check_along),
     **dict.fromkeys(("gather", "scatter", "scatter_add", "scatter_reduce"), _check_along),
-    **dict.fromkeys(("take", "put"), _check_flat),
+    **dict.fromkeys(
+        ("take", "put"), lambda tensor, index, *_: _check_range(index, tensor.numel(), allows_negative=True)
+    ),
     **dict.fromkeys(("embedding", "embedding_renorm", "_embedding_bag", "_embedding_bag_forward_only"), _check_rows),
     **dict.fromkeys(("nll_loss_forward", "nll_loss2d_forward"), _check_classes),
-    "index_fill": _check_filled,
-    "multi_margin_loss": _check_margin_classes,
+    "index_fill": lambda *args: _check_along(*args, allows_negative=True),
+    "multi_margin_loss": lambda scores, target, *_: _check_range(target, scores.size(-1)),
     "masked_scatter": _check_source,
     "binary_cross_entropy": lambda scores, target, *_: _check_probabilities(scores, target),
     "bernoulli": lambda tensor, p=None: _check_probabilities(tensor if p is None else p),

@@ -70,15 +70,19 @@ class ObjectState:
 
     def _save(self, value: Any) -> None:
         if isinstance(value, Tensor):
-            self._save_tensor(value)
-        elif isinstance(value, torch.Generator):
+            is_dense = not is_lazy(value) and value.layout is torch.strided and not (value.is_meta or value.is_nested)
+            if not is_dense or has_escaped(value):
+                return
+            if isinstance(value, nn.Parameter):
+                self._undo.append(partial(value.requires_grad_, value.requires_grad))
+            if value.requires_grad or not isinstance(value, nn.Parameter):  # frozen weights do not change
+                self._undo.append(partial(_restore_tensor, value, value.detach().to("cpu", copy=True)))
+        elif isinstance(value, torch.Generator | np.random.RandomState):
             self._undo.append(partial(value.set_state, value.get_state()))
         elif isinstance(value, np.random.Generator):
             self._undo.append(partial(setattr, value.bit_generator, "state", value.bit_generator.state))
         elif isinstance(value, random.Random) and not isinstance(value, random.SystemRandom):
             self._undo.append(partial(value.setstate, value.getstate()))
-        elif isinstance(value, np.random.RandomState):
-            self._undo.append(partial(value.set_state, value.get_state()))
         elif type(value) is np.ndarray and value.flags.writeable:
             self._undo.append(partial(np.copyto, value, value.copy()))
         elif isinstance(value, dict):
@@ -87,16 +91,6 @@ class ObjectState:
             self._undo.append(partial(_restore_items, value, list(iterate_items(value))))
         elif is_holder(value):
             self._undo += [partial(object.__setattr__, value, *slot) for slot in list_slots(value).items()]
-
-    def _save_tensor(self, tensor: Tensor) -> None:
-        if is_lazy(tensor) or tensor.layout is not torch.strided or tensor.is_meta or tensor.is_nested:
-            return
-        if has_escaped(tensor):
-            return
-        if isinstance(tensor, nn.Parameter):
-            self._undo.append(partial(tensor.requires_grad_, tensor.requires_grad))
-        if tensor.requires_grad or not isinstance(tensor, nn.Parameter):  # frozen weights do not change
-            self._undo.append(partial(_restore_tensor, tensor, tensor.detach().to("cpu", copy=True)))
 
 
 def _restore_items(container: Any, items: list[Any]) -> None:

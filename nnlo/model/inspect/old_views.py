@@ -34,10 +34,7 @@ _READ_FIRST = {Tensor.to, Tensor.type_as, Tensor.view_as, Tensor.reshape_as, Ten
 class OldViews(TorchFunctionMode):
     """Notes the tensors in a trainable parameter's memory that watched code computes with, but has not made itself.
 
-    Create it before the model moves to its device.
-
-    Args:
-        models: The rank's model, and the user's own if the rank trains a copy.
+    Create it before the model moves to its device, with the rank's model, and the user's own if the rank trains a copy.
     """
 
     def __init__(self, models: Iterable[nn.Module]) -> None:
@@ -47,9 +44,11 @@ class OldViews(TorchFunctionMode):
         # Frozen weights and constants may lie in the same storage, beside the bytes of the trainable weights.
         self._spans: dict[torch.UntypedStorage, list[range]] = {}
         for model in models:
-            for parameter in filter(_is_shared_weight, model.parameters()):
-                self._spans.setdefault(parameter.untyped_storage(), []).append(_find_span(parameter))
-                self._harmless[parameter] = None
+            for weight in model.parameters():
+                is_dense = type(weight) is nn.Parameter and weight.layout is torch.strided and not weight.is_nested
+                if weight.requires_grad and is_dense and may_share_storage(weight):
+                    self._spans.setdefault(weight.untyped_storage(), []).append(_find_span(weight))
+                    self._harmless[weight] = None
 
     def watch(self) -> AbstractContextManager[object]:
         """A context whose calls of torch are watched."""
@@ -99,8 +98,3 @@ def list_tensor_values(values: Sequence[Any]) -> list[Tensor]:
     """Return the tensors in `values`, including those one level down in lists and tuples."""
     lists = (value if isinstance(value, list | tuple) else [value] for value in values)
     return [item for items in lists for item in items if isinstance(item, Tensor)]
-
-
-def _is_shared_weight(parameter: nn.Parameter) -> bool:
-    is_dense = type(parameter) is nn.Parameter and parameter.layout is torch.strided and not parameter.is_nested
-    return parameter.requires_grad and is_dense and may_share_storage(parameter)

@@ -110,13 +110,8 @@ class SavedState:
     of these makes the copy. What a lazy module initialises stays: its attributes, its tensors, and the parameters of
     its submodules.
 
-    Args:
-        module: The model.
-        is_sparing: Beyond the first MiB, copy a tensor only once `undoing` or `watching` sees a write to it. Other
-            writes to such a tensor stay.
-
-    Attributes:
-        tensors: The saved parameters and buffers by name.
+    Beyond the first MiB, a state that `is_sparing` copies a tensor only once `undoing` or `watching` sees a write to
+    it. Other writes to such a tensor stay.
     """
 
     def __init__(self, module: nn.Module, is_sparing: bool = False) -> None:
@@ -154,12 +149,28 @@ class SavedState:
                 self._room -= nbytes
             self.tensors[name] = SavedTensor(tensor, waits_for_write=not fits)
 
-    def watching(self, *modes: TorchFunctionMode) -> AbstractContextManager[None]:
+    @contextmanager
+    def watching(self, *modes: TorchFunctionMode) -> Iterator[None]:
         """A context for a real pass, which copies the tensors that it is about to write to; `modes` watch it too."""
         self.save()
         if uncopied := [saved for saved in self.tensors.values() if saved.values is saved.memory]:
             modes = (*modes, WriteRecorder(uncopied))
-        return _watch_pass(self.module, modes) if modes else nullcontext()
+        if not modes:
+            yield
+            return
+
+        def enter(*_: object) -> None:
+            for mode in modes:
+                entered.enter_context(mode)
+
+        with eager_mode(), ExitStack() as hooks, ExitStack() as entered:
+            for owner in self.module.modules():
+                # Under any mode, it would leave its fast path, and then have other outputs at padded positions.
+                if isinstance(owner, nn.TransformerEncoder):
+                    hooks.enter_context(owner.register_forward_pre_hook(lambda *_: entered.close()))
+                    hooks.enter_context(owner.register_forward_hook(enter))
+            enter()
+            yield
 
     @contextmanager
     def also(self, undoing: Callable[[], AbstractContextManager[object]]) -> Iterator[None]:
@@ -240,7 +251,10 @@ def keep_contents(containers: Sequence[Any]) -> Iterator[None]:
         yield
     finally:
         for container, content in zip(containers, contents, strict=True):
-            if not _has_same_items(container, content):  # a loader's thread may be reading shared settings
+            is_same = len(container) == len(content) and all(map(is_, container, content))
+            if is_same and isinstance(container, dict):
+                is_same = all(map(is_, container.values(), content.values()))
+            if not is_same:  # a loader's thread may be reading shared settings
                 refill(container, content)
 
 
@@ -262,12 +276,6 @@ def _belongs_to_model(value: object) -> bool:
     return not (isinstance(value, (nn.Module, Dataset)) or is_writer(value))
 
 
-def _has_same_items(container: Any, content: Any) -> bool:
-    if len(container) != len(content) or not all(map(is_, container, content)):
-        return False
-    return not isinstance(container, dict) or all(map(is_, container.values(), content.values()))
-
-
 def has_escaped(tensor: Tensor) -> bool:
     """Whether the tensor was stored within `torch.vmap`, after which torch refuses any operation on it."""
     try:
@@ -275,26 +283,6 @@ def has_escaped(tensor: Tensor) -> bool:
     except RuntimeError:
         return True
     return False
-
-
-@contextmanager
-def _watch_pass(module: nn.Module, modes: Sequence[TorchFunctionMode]) -> Iterator[None]:
-    """Enter `modes`, except within torch's `TransformerEncoder`.
-
-    Under any mode, that leaves its fast path, and then has other outputs at padded positions.
-    """
-
-    def enter(*_: object) -> None:
-        for mode in modes:
-            entered.enter_context(mode)
-
-    with eager_mode(), ExitStack() as hooks, ExitStack() as entered:
-        for owner in module.modules():
-            if isinstance(owner, nn.TransformerEncoder):
-                hooks.enter_context(owner.register_forward_pre_hook(lambda *_: entered.close()))
-                hooks.enter_context(owner.register_forward_hook(enter))
-        enter()
-        yield
 
 
 @contextmanager
@@ -380,7 +368,6 @@ def find_state_changes(state: SavedState, probe: Callable[[], object]) -> StateC
     There is a second pass only if the module has more state than its trainable parameters.
 
     Args:
-        state: the saved model.
         probe: runs one forward pass. If it fails, as BatchNorm does for one sample, all buffers count as changing.
 
     Raises:
@@ -408,27 +395,18 @@ def find_state_changes(state: SavedState, probe: Callable[[], object]) -> StateC
         changed |= {name for name, old in saved.items() if old.is_changed(current.get(name), old.tensor in recurrent)}
         changed |= _list_suspects(module, *counts[-2:]) - trained
         untrained = (changed & saved.keys()) - trained
-        averaged = {name for name in untrained if _can_average(saved[name].values, current.get(name))}
+        kept = [name for name in untrained & current.keys() if current[name].shape == saved[name].values.shape]
+        dense = [name for name in kept if current[name].layout is torch.strided]
+        averaged = {name for name in dense if is_all_finite(saved[name].values)}
         spoiled = frozenset(name for name in averaged if not is_all_finite(current[name]))
-        _check_same_parameters(module, parameters)
+        for name, parameter in module.named_parameters():
+            if parameter.requires_grad and parameter is not parameters.get(name):
+                raise OptionsError(
+                    f"the model's forward() creates parameter '{name}', which would then not be trained: create it in"
+                    " __init__, and change only its data"
+                )
     exact = frozenset(untrained - averaged) | spoiled
     return StateChanges(frozenset(changed - trained), exact, frozenset(changed & trained), spoiled=spoiled)
-
-
-def _check_same_parameters(module: nn.Module, trained: Mapping[str, Tensor]) -> None:
-    """Raises OptionsError if the module has a trainable parameter that is not among those of before."""
-    for name, parameter in module.named_parameters():
-        if parameter.requires_grad and parameter is not trained.get(name):
-            raise OptionsError(
-                f"the model's forward() creates parameter '{name}', which would then not be trained: create it in"
-                " __init__, and change only its data"
-            )
-
-
-def _can_average(old: Tensor, new: Tensor | None) -> bool:
-    if new is None or new.shape != old.shape or new.layout is not torch.strided:
-        return False
-    return is_all_finite(old)
 
 
 def _read_counts(module: nn.Module) -> dict[nn.Module, list[float]]:

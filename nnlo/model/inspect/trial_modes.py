@@ -75,7 +75,14 @@ class WithoutNoise(TorchFunctionMode):
         name = getattr(func, "__name__", "")
         if name in _CONSTANTS and self._draws < _MOST_DRAWS:
             self._draws += 1
-            return _draw_constant(func, name, args, kwargs)
+            kwargs.pop("generator", None)
+            states = [(generator, generator.get_state()) for generator in global_generators()]
+            drawn = func(*args, **kwargs)  # only for its shape and type, so the generators stay as they are
+            for generator, state in states:
+                generator.set_state(state)
+            with torch.no_grad():
+                values = _CONSTANTS[name](*args, **kwargs)
+                return drawn.copy_(values) if isinstance(values, Tensor) else drawn.fill_(values)
         if func in _DROPOUTS:
             position, keyword = _DROPOUTS[func]
             if len(args) > position:
@@ -88,18 +95,6 @@ class WithoutNoise(TorchFunctionMode):
         if isinstance(result, Tensor) and result.requires_grad:
             self.epsilon = max(self.epsilon, torch.finfo(result.dtype).eps)
         return result
-
-
-def _draw_constant(func: Callable[..., Tensor], name: str, args: list[Any], kwargs: dict[str, Any]) -> Tensor:
-    """Return the result of a random function with constant values, and leave the generators as they are."""
-    kwargs.pop("generator", None)
-    states = [(generator, generator.get_state()) for generator in global_generators()]
-    result = func(*args, **kwargs)
-    for generator, state in states:
-        generator.set_state(state)
-    with torch.no_grad():
-        values = _CONSTANTS[name](*args, **kwargs)
-        return result.copy_(values) if isinstance(values, Tensor) else result.fill_(values)
 
 
 def _pick_integer(*args: Any, **kwargs: Any) -> Any:

@@ -27,8 +27,7 @@ def record_calls() -> Iterator[set[type]]:
 def record_assignments(select: Callable[[str, Any], bool] | None = None) -> Iterator[Container[tuple[int, str]]]:
     """Yields the module's id and the name for each attribute that the body assigns, even its present value.
 
-    Args:
-        select: Given the name and the value, tells whether to record an assignment. By default, all are recorded.
+    `select`, given the name and the value, tells whether to record an assignment. By default, all are recorded.
     """
     assigned: WeakValueDictionary[tuple[int, str], nn.Module] = WeakValueDictionary()
     assign = nn.Module.__setattr__

@@ -46,7 +46,6 @@ class Member(NamedTuple):
         path: The keys that lead to the value, such as "model.dropout.p".
         owner: The object that holds the value; None for a root.
         key: The value's name or index in `owner`.
-        value: The value itself.
         writer: The path of the writer that the value is, or is a part of; else empty. Roots and the owners of
             bound methods do not count as writers.
     """

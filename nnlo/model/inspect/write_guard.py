@@ -45,7 +45,7 @@ class WriteGuard:
         places: Sequence[tuple[Any, Any, np.ndarray[Any, Any]]],
         of_model: Iterable[Tensor],
     ) -> None:
-        self._storages = set(map(_find_storage, tensors))
+        self.storages = set(map(_find_storage, tensors))
         self._of_model = {_find_storage(tensor) for tensor in of_model if tensor.layout is torch.strided}
         # A view can be made writable only after its base.
         self._arrays = sorted(arrays, key=_count_bases)
@@ -57,11 +57,7 @@ class WriteGuard:
             return False
         storage = tensor.untyped_storage()
         may_be_array = bool(self._arrays or self._places) and not storage.resizable()
-        return (may_be_array or storage.data_ptr() in self._storages) and storage.data_ptr() not in self._of_model
-
-    def has_memory_of(self, tensor: Tensor) -> bool:
-        """Return whether a dense `tensor` is one of the guarded tensors, or a view of one."""
-        return _find_storage(tensor) in self._storages
+        return (may_be_array or storage.data_ptr() in self.storages) and storage.data_ptr() not in self._of_model
 
     @contextmanager
     def undoing(self) -> Iterator[None]:
@@ -74,7 +70,7 @@ class WriteGuard:
                 view.flags.writeable = False
                 undo.callback(assign_setting, owner, key, None, array)
                 assign_setting(owner, key, None, view)
-            if self._storages or self._arrays or self._places:
+            if self.storages or self._arrays or self._places:
                 undo.enter_context(_CopyBeforeWrite(self, undo.enter_context(ExitStack())))
             yield
 
@@ -90,7 +86,7 @@ class _CopyBeforeWrite(WriteRecorder):
 
     def __torch_function__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         result = super().__torch_function__(func, types, args, kwargs)
-        if func in (Tensor.numpy, Tensor.__array__) and self._guard.has_memory_of(args[0]):
+        if func in (Tensor.numpy, Tensor.__array__) and _find_storage(args[0]) in self._guard.storages:
             result.flags.writeable = False
         return result
 

@@ -23,11 +23,7 @@ class ManualStep:
 
     As in a plain loop, gradients, `requires_grad` and the modes of submodules last from one batch to the next.
 
-    Args:
-        flat: the model with its weights.
-        optimizers: what the step is given.
-        loss: the loss, whose training step is a `TrialStep`.
-        metrics: the metrics that are summed along with it.
+    The training step of `loss` is a `TrialStep`, and is given the `optimizers`.
     """
 
     def __init__(self, flat: FlatModel, optimizers: OptimizerSet, loss: Loss, metrics: Sequence[Metric]) -> None:

@@ -38,8 +38,6 @@ class Accumulation:
     """The gradient of one batch. Call `begin` on a pass that has started, and then `finish` with the loss's factor.
 
     Args:
-        current: The passes over the micro-batches.
-        learner: Gets their results and gradients.
         scale: The factor for the loss, as far as it is known already, such as the loss scale of float16.
         unit: The provisional sum of the weights, if it has to be the same on all workers.
         skips: Whether a micro-batch with the weight 0 may do without a backward pass.
@@ -73,23 +71,20 @@ class Accumulation:
         A gathered loss is differentiated by its rows. Of a mean, all micro-batches but the last are differentiated:
         weights such as tokens are known only after that one's forward pass, so `unit` stands for their sum until then.
         """
-        with RngState():
-            if not self._pass.needs_row_gradients:
-                return self._begin_mean()
-            loss, self.weight = self._pass.differentiate_rows(self._learner.read_loss, self._scale)
-        return loss.clone().requires_grad_()
-
-    def _begin_mean(self) -> Tensor:
         current = self._pass
-        for micro_batch, result in current.results(self._learner.begin_last):
-            loss, weight = self._score(micro_batch, result)
-            if weight and not self._unit:
-                self._unit = weight * current.samples / micro_batch.samples
-            if micro_batch is current.last:
-                self._last = loss
-            elif weight or not self._skips:
-                self._differentiate(loss, weight and self._scale * weight / self._unit)
-            del result, loss
+        with RngState():
+            if current.needs_row_gradients:
+                loss, self.weight = current.differentiate_rows(self._learner.read_loss, self._scale)
+                return loss.clone().requires_grad_()
+            for micro_batch, result in current.results(self._learner.begin_last):
+                loss, weight = self._score(micro_batch, result)
+                if weight and not self._unit:
+                    self._unit = weight * current.samples / micro_batch.samples
+                if micro_batch is current.last:
+                    self._last = loss
+                elif weight or not self._skips:
+                    self._differentiate(loss, weight and self._scale * weight / self._unit)
+                del result, loss
         assert self._last is not None
         self.weight = sum(self._weights)
         return self.loss + torch.where(self._last.isfinite(), self._last - self._last.detach(), 0)
@@ -101,15 +96,14 @@ class Accumulation:
         with RngState(), closing(self._pass):
             if self._pass.needs_row_gradients:
                 self._add_gathered(0.0 if self.weight == 0 else factor)
-            else:
-                self._finish_mean(factor, weight or sum(self._weights))
-
-    def _finish_mean(self, factor: Tensor | float, weight: float) -> None:
-        assert self._last is not None
-        self._learner.rescale(factor * (self._unit / weight) if weight else 1.0)
-        if self._weights[-1] or not self._skips:
-            self._differentiate(self._last, self._weights[-1] and factor * (self._scale * self._weights[-1] / weight))
-        self._last = None
+                return
+            assert self._last is not None
+            weight = weight or sum(self._weights)
+            last_weight = self._weights[-1]
+            self._learner.rescale(factor * (self._unit / weight) if weight else 1.0)
+            if last_weight or not self._skips:
+                self._differentiate(self._last, last_weight and factor * (self._scale * last_weight / weight))
+            self._last = None
 
     def _add_gathered(self, factor: Tensor | float) -> None:
         """Each micro-batch has the loss of the whole batch, and so counts with its share of the samples."""

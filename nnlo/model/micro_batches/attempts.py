@@ -44,8 +44,7 @@ class _OthersFailure(BaseException):
 class Attempts:
     """The attempts of one worker at one batch. The step has to gather through `gather`.
 
-    Args:
-        share_failure: Has to be given on all workers or on none. Without it, a failure after a gather is final.
+    `share_failure` has to be given on all workers or on none. Without it, a failure after a gather is final.
     """
 
     def __init__(self, share_failure: ShareFailure | None = None) -> None:
@@ -66,9 +65,7 @@ class Attempts:
     def run(self, attempt: Callable[[], T], recut: Callable[[], bool]) -> T:
         """Return the result of `attempt`. If a repeated attempt fails too, raise the first error.
 
-        Args:
-            attempt: Runs the forward passes.
-            recut: Gives the next attempt other micro-batches, and returns whether it had any left.
+        `recut` gives the next attempt other micro-batches, and returns whether it had any left.
         """
         try:
             result = attempt()
@@ -81,9 +78,7 @@ class Attempts:
             if self._is_in_collective:
                 raise
             is_shared = bool(self._share(describe_error(error)))
-            if self._has_gathered and not is_shared:
-                raise
-            if not (recut() or is_shared):
+            if (self._has_gathered and not is_shared) or not (recut() or is_shared):
                 raise
             return self._repeat(attempt, recut, error)
         return result

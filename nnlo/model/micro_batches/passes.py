@@ -102,17 +102,12 @@ class MicroBatchPass:
     `start` seeds the global generators, which the caller restores.
 
     Args:
-        step: Computes a result from a micro-batch.
-        micro_batches: Those of this worker's batch.
         state: Keeps what the step changes in the models.
         lists: What is known of the gathered lists of earlier batches.
         is_fixed: Whether the seeds are the same on all workers, as `first_row` is then a place in the global batch.
         checks: Whether to verify what the second pass relies on. That makes the host wait for a GPU.
         trains: False for a trial, whose backward pass only has to show which parameters it reaches.
         share_failure: As in `Attempts`.
-
-    Attributes:
-        samples: The size of the batch.
     """
 
     def __init__(
@@ -174,9 +169,7 @@ class MicroBatchPass:
     def start(self, fallback: Callable[[], Sequence[MicroBatch]] = tuple) -> StepResult:
         """Find the results of all calls of `gather`. Returns the step's result for one micro-batch.
 
-        Args:
-            fallback: Returns the same samples in another form, if there is one. The pass begins again with these if
-                the step fails.
+        If the step fails, the pass begins again with the same samples in another form, if `fallback` returns any.
         """
         fallbacks = [fallback]
 
@@ -193,24 +186,17 @@ class MicroBatchPass:
 
     def _find_calls(self) -> StepResult:
         self._calls = []
-        result = None
-        while result is None:
+        while True:  # each turn runs the micro-batches up to the first unknown call
+            call = _Call()
             try:
-                result = self._find_next_call()
+                for number in range(len(self._micro_batches)):
+                    with suppress(_Pause):
+                        result = self._run(number, partial(self._collect, call))
+                        if call.pieces and call not in self._calls:
+                            _refuse_unequal_calls()
+                        return result
             except Recut as recut:
                 self._micro_batches = recut.micro_batches
-        return result
-
-    def _find_next_call(self) -> StepResult | None:
-        """Run the micro-batches up to the first unknown call. Returns a result if the step makes no further one."""
-        call = _Call()
-        for number in range(len(self._micro_batches)):
-            with suppress(_Pause):
-                result = self._run(number, partial(self._collect, call))
-                if call.pieces and call not in self._calls:
-                    _refuse_unequal_calls()
-                return result
-        return None
 
     def forget_first(self) -> None:
         """Have `results` run the first micro-batch again."""
@@ -279,7 +265,12 @@ class MicroBatchPass:
         loss, gradients = differentiate(self._first.pop())
         if self._can_check and len(self._micro_batches) > 1:
             _, others = differentiate(self._run(len(self._micro_batches) - 2, _refuse_unequal_calls))
-            _check_gradients(gradients, others)
+            for expected, found in zip(gradients, others, strict=True):
+                if expected is not None and found is not None and _differ(found, expected):
+                    raise OptionsError(
+                        "--micro-batch: the loss combines gathered rows with rows that are not gathered, which two "
+                        "passes cannot differentiate: gather all that the loss needs, also the losses of single samples"
+                    )
         call.gradients = gradients
         return loss, weight
 
@@ -433,15 +424,6 @@ class _GivenRows(torch.autograd.Function):
     @staticmethod
     def backward(context: Any, *gradients: Tensor | None) -> tuple[Tensor | None, ...]:
         return None, None, *context.differentiate(gradients)
-
-
-def _check_gradients(first: Sequence[Tensor | None], second: Sequence[Tensor | None]) -> None:
-    for expected, found in zip(first, second, strict=True):
-        if expected is not None and found is not None and _differ(found, expected):
-            raise OptionsError(
-                "--micro-batch: the loss combines gathered rows with rows that are not gathered, which two passes "
-                "cannot differentiate: gather all that the loss needs, also the losses of single samples"
-            )
 
 
 def _differ(found: Tensor, expected: Tensor) -> bool:

@@ -94,14 +94,6 @@ class _Watched:
         return self.current is not tensor or tensor.data_ptr() != self.memory.data_ptr() or self.is_written
 
     @property
-    def is_large(self) -> bool:
-        return self.memory.numel() >= LARGE
-
-    @property
-    def has_dense_gradient(self) -> bool:
-        return self._tensor.requires_grad and getattr(self._owner, "sparse", False) is not True
-
-    @property
     def is_frozen_parameter(self) -> bool:
         return isinstance(self._tensor, nn.Parameter) and not self._tensor.requires_grad
 
@@ -127,12 +119,11 @@ class _Watched:
             view = self.memory[tuple(slice(None, None, 1 + size // _PROBED) for size in self.memory.shape)]
             self._probe = (view, view.clone())
 
-    def before_write(self) -> None:
-        self.copy()
-
     def copy(self) -> None:
         if self.before is None:
             self.before = self.memory.clone()
+
+    before_write = copy
 
     def restore(self) -> None:
         assert self.before is not None
@@ -172,7 +163,6 @@ class ModelState:
     afterwards, and undone from then on; a second change in that batch gets a warning.
 
     Args:
-        list_models: Returns the models.
         names: Returns the tensors of a model that the step may change; None for all.
         warn: Logs a warning; None for no warnings.
         changing: Returns those of these tensors that the step is known to change.
@@ -230,7 +220,7 @@ class ModelState:
             if is_plain and name in names and not tensor.is_meta:
                 watched = _Watched(model, name)
                 is_likely = name in changing or watched.place in self._known or watched.is_persistent_buffer
-                if is_likely or (self._is_suspect(watched) and not watched.is_large):
+                if is_likely or (self._is_suspect(watched) and watched.memory.numel() < LARGE):
                     watched.copy()
                 yield watched
 
@@ -243,7 +233,8 @@ class ModelState:
         uncopied = [one for one in self._watched if one.before is None and (self._checks or one.is_frozen_parameter)]
         if not uncopied:
             return
-        room = sum(watched.memory.nbytes for watched in self._watched if watched.has_dense_gradient)
+        trained = [one for one in self._watched if one.current.requires_grad]
+        room = sum(one.memory.nbytes for one in trained if getattr(one.place[0], "sparse", False) is not True)
         room += _SPARE_BYTES if self._checks else 0
         for watched in sorted(uncopied, key=lambda one: (one.current.requires_grad, one.memory.nbytes)):
             if watched.memory.nbytes <= room:
@@ -274,32 +265,28 @@ class ModelState:
 
     def _look_for_changes(self, candidates: Sequence[_Watched]) -> None:
         for watched in [one for one in candidates if one.before is not None or one.is_touched]:
-            if watched.keeps_form:
-                self._look_for_change(watched)
-            else:
+            if not watched.keeps_form:
                 self._watched.remove(watched)
-
-    def _look_for_change(self, watched: _Watched) -> None:
-        watched.is_moved = watched.current.data_ptr() != watched.memory.data_ptr()
-        if watched.is_moved or watched.is_written:
-            watched.is_late |= watched.before is None and not watched.is_moved
-            watched.copy()
-            self._known.add(watched.place)  # even if the values stay, as a momentum encoder's do at first
-        if watched.before is None or watched.mean is not None:
-            return
-        if self._may_compare(watched):
-            is_changed = not watched.has_values(watched.before)
-        else:
-            is_changed = watched.is_of_norm or watched.place in self._known
-        if not is_changed:
-            return
-        watched.mean = watched.before
-        self._known.add(watched.place)
-        if watched.is_late:
-            self._warn_once(
-                f"micro_batch: the step has changed '{watched.name}' more than once in this batch, which nnlo "
-                f"prevents from now on: list it in the model's attribute {DECLARATION}"
-            )
+                continue
+            watched.is_moved = watched.current.data_ptr() != watched.memory.data_ptr()
+            if watched.is_moved or watched.is_written:
+                watched.is_late |= watched.before is None and not watched.is_moved
+                watched.copy()
+                self._known.add(watched.place)  # even if the values stay, as a momentum encoder's do at first
+            if watched.before is None or watched.mean is not None:
+                continue
+            if self._may_compare(watched):
+                is_changed = not watched.has_values(watched.before)
+            else:
+                is_changed = watched.is_of_norm or watched.place in self._known
+            if is_changed:
+                watched.mean = watched.before
+                self._known.add(watched.place)
+            if is_changed and watched.is_late:
+                self._warn_once(
+                    f"micro_batch: the step has changed '{watched.name}' more than once in this batch, which nnlo "
+                    f"prevents from now on: list it in the model's attribute {DECLARATION}"
+                )
 
     def _may_compare(self, watched: _Watched) -> bool:
         return self._checks or watched.memory.is_cpu

@@ -104,9 +104,12 @@ class MicroBatchStep(GradientStep):
         self._started = self._whole_weight = self._whole_divisor = None
         share_failure = partial(_share_failure, find_gather()) if plan.may_recut else None
         if len(parts) == 1 and parts[0][0] is x and not plan.is_cut_by_micro_batches:
+            start_whole = super().start
             if share_failure is None:
-                return super().start(x, y)
-            self._started = run_uncut(self._start_uncut, (x, y), plan.state, share_failure)
+                return start_whole(x, y)
+            self._started = run_uncut(
+                lambda sides: self._add_loss(start_whole(*sides)), (x, y), plan.state, share_failure
+            )
             return self._started
         if not self.module.training:
             self.module.train()
@@ -118,12 +121,8 @@ class MicroBatchStep(GradientStep):
         self._pass = MicroBatchPass(
             self._compute, micro_batches, plan.state, plan.lists, plan.is_fixed, checks, share_failure=share_failure
         )
-        first = self._pass.start(lambda: fallback)
-        detached: StepResult = map_tensors(first, Tensor.detach)
+        detached: StepResult = map_tensors(self._pass.start(lambda: fallback), Tensor.detach)
         return detached
-
-    def _start_uncut(self, sides: tuple[Any, Any]) -> StepResult:
-        return self._add_loss(super().start(*sides))
 
     def _add_loss(self, result: StepResult) -> StepResult:
         """Compute the loss now if it may gather, which it has to do within the step's attempt."""

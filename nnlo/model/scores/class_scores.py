@@ -35,11 +35,7 @@ class ClassScore(ABC):
         self._has_probabilities = threshold > 0
 
     def update(self, output: Tensor, target: Tensor, weights: Tensor | None = None) -> None:
-        """Add a batch: an output (N, K, *) or (N,), its labels, and weights that broadcast to the output.
-
-        Raises:
-            LabelsError: If the labels do not fit.
-        """
+        """Add an output (N, K, *) or (N,), its labels, and weights that broadcast to it. Raises LabelsError."""
         labels = self._labels.prepare(output, target)
         self._labels.check_values(output, target)
         scores = output.double()
@@ -56,7 +52,9 @@ class ClassScore(ABC):
             scores = scores if self._threshold > 0 else scores.softmax(1)
             self._has_probabilities = True
             first_class = int(len(classes) == 2)
-        self._add(*(_as_columns(tensor)[:, first_class:] for tensor in (scores, predicted, truth, weights)))
+        tensors = (scores, predicted, truth, weights)
+        columns = (one.unsqueeze(1) if one.dim() == 1 else one.movedim(1, -1).flatten(0, -2) for one in tensors)
+        self._add(*(tensor.cpu()[:, first_class:] for tensor in columns))
 
     @abstractmethod
     def compute(self) -> Any:
@@ -80,8 +78,7 @@ class ClassScore(ABC):
 class ScoreByLabels:
     """A score for which the labels tell whether classes exclude each other: they do if all rows are one-hot or soft.
 
-    Args:
-        make_score: Makes the score, given `is_multilabel`.
+    `make_score` is given `is_multilabel`.
     """
 
     def __init__(self, make_score: Callable[[bool], ClassScore]) -> None:
@@ -103,7 +100,6 @@ class ScoreByLabels:
             raise errors[0]
 
     def compute(self) -> Any:
-        """See `ClassScore.compute`."""
         return self._candidates[0].compute()
 
     def check(self) -> Any:
@@ -166,13 +162,6 @@ class MeanScore:
         return self._total / self._count if self._count else math.nan
 
     check = compute
-
-
-def _as_columns(tensor: Tensor) -> Tensor:
-    """A tensor (N, K, *) as (M, K), or (N,) as (N, 1), on the CPU."""
-    if tensor.dim() == 1:
-        return tensor.unsqueeze(1).cpu()
-    return tensor.movedim(1, -1).flatten(0, -2).cpu()
 
 
 def _area(scores: Tensor, truth: Tensor, weights: Tensor) -> Tensor:

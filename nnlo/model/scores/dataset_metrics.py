@@ -17,6 +17,7 @@ from nnlo.model.losses import Loss
 from nnlo.model.metrics import DatasetMetric, Metric, ObjectMetric
 from nnlo.model.user_code import user_code
 from nnlo.model.weighted_loss import WeightedLoss
+from nnlo.tensors.placement import HOST
 from nnlo.tensors.staging import Staging
 from nnlo.tensors.structure import list_arrays, map_tensors
 
@@ -39,7 +40,8 @@ class MetricAccumulators:
         for metric in self._metrics:
             with user_code(f"metric '{metric.name}'"):
                 if metric.name not in self._accumulators:
-                    self._accumulators[metric.name] = metric.make_accumulator(_device_of(output), self._loss)
+                    device = next((array.device for array in list_arrays(output) if isinstance(array, Tensor)), HOST)
+                    self._accumulators[metric.name] = metric.make_accumulator(device, self._loss)
                 self._update(metric, output, target)
         if self._pending_bytes > _MAX_PENDING_BYTES:
             self._add_pending()
@@ -58,7 +60,9 @@ class MetricAccumulators:
             if arguments[0].is_cpu:
                 accumulator.update(*arguments)
                 return
-        self._pending.append((metric, map_tensors(arguments, _copy_dense)))
+        # A model may reuse the memory of its output.
+        copies = map_tensors(arguments, lambda tensor: tensor.detach().clone(memory_format=torch.contiguous_format))
+        self._pending.append((metric, copies))
         self._pending_bytes += sum(array.nbytes for array in list_arrays(arguments))
 
     def _add_pending(self) -> None:
@@ -111,15 +115,6 @@ def _add_advice(metric: DatasetMetric, output: Tensors) -> Iterator[None]:
     except LabelsError as error:
         error.fix = f"{metric.advise(output)} (metric '{metric.name}')"
         raise
-
-
-def _copy_dense(tensor: Tensor) -> Tensor:
-    """A copy, since a model may reuse the memory of its output."""
-    return tensor.detach().clone(memory_format=torch.contiguous_format)
-
-
-def _device_of(output: Any) -> torch.device:
-    return next((array.device for array in list_arrays(output) if isinstance(array, Tensor)), torch.device("cpu"))
 
 
 def _as_number(name: str, value: Any) -> float:

@@ -57,8 +57,6 @@ class FunctionScore:
     as for a language model. Arrays in this class have an entry for each of these three kinds.
 
     Args:
-        name: The metric's name.
-        function: Returns one number.
         device: Where the function computes.
         ignored_label: The label that the loss ignores.
         counts_tokens: Whether the loss is a mean over tokens. That decides if the function fits several kinds of mean.
@@ -337,10 +335,9 @@ def _has_rows(leaf: Any) -> bool:
 
 
 def _find_axis(leaf: Any, samples: int) -> int | None:
-    if leaf is None:
-        return None
-    shape = tuple(leaf.shape) if isinstance(leaf, Tensor) else (samples,)
-    return shape.index(samples) if samples in shape else None
+    if not isinstance(leaf, Tensor):
+        return None if leaf is None else 0
+    return leaf.shape.index(samples) if samples in leaf.shape else None
 
 
 def _as_rows(leaf: Any, axis: int | None, samples: int) -> Any:

@@ -75,9 +75,11 @@ def _read_call(
         return LabelUse(ignored, Pairing.SAME, is_seen=True)
     if labels.dim() < 2:
         return LabelUse(ignored, Pairing.SAME, is_seen=True) if _has_labels(call, labels) else None
-    for scores in _list_readings(output, labels):
-        if use := _match_scores(call, calls, scores, labels):
-            return use
+    if isinstance(output, Tensor) and not output.is_nested and output.dim() == labels.dim() + 1:
+        for class_axis in (-1, 1):
+            scores = output.detach().movedim(class_axis, -1)
+            if scores.shape[:-1] == labels.shape and (use := _match_scores(call, calls, scores, labels)):
+                return use
     if torch.equal(target, F.pad(labels[..., 1:], (0, 1), value=ignored).flatten()):  # as transformers shifts them
         return LabelUse(ignored, Pairing.NEXT, is_seen=True)
     if _has_labels(call, labels):
@@ -88,14 +90,6 @@ def _read_call(
 def _has_labels(call: CrossEntropyCall, labels: Tensor) -> bool:
     """Whether the call got just these labels, in any order."""
     return torch.equal(call.target.cpu().sort().values, labels.flatten().sort().values)
-
-
-def _list_readings(output: Any, labels: Tensor) -> list[Tensor]:
-    """The output with its classes on the last axis, for each axis that the shape of the labels leaves for them."""
-    if not isinstance(output, Tensor) or output.is_nested or output.dim() != labels.dim() + 1:
-        return []
-    readings = (output.detach().movedim(class_axis, -1) for class_axis in (-1, 1))
-    return [scores for scores in readings if scores.shape[:-1] == labels.shape]
 
 
 def _match_scores(

@@ -81,32 +81,17 @@ def observe_threshold(module: nn.Module, loss: Loss, run_step: Callable[[], Step
     That is 0.5 for probabilities and for values that are fitted to the labels 0 and 1, log(0.5) for logarithms of
     probabilities, and 0 for logits.
 
-    Args:
-        module: The model, whose weights stay as they are.
-        loss: The job's loss.
-        run_step: Runs the step on a first batch, always with the same random numbers and without a trace.
+    `run_step` runs the step on a first batch, always with the same random numbers and without a trace.
     """
     if loss.step.output_kind:
         return THRESHOLDS[loss.step.output_kind]
     result = run_step()
     output = first_tensor(result.output)
     labels = first_tensor(result.labels)
-    lowest, highest = _find_range(module, output, run_step)
     has_label_for_each = output.numel() == labels.numel()
-    if lowest >= 0 and highest <= 1 + _ROUNDING:
-        return THRESHOLDS["probabilities"]
-    if highest <= 0:
-        return THRESHOLDS["log_probabilities"]
-    if has_label_for_each and bool((labels >= 0).all()) and _fits_labels(module, loss, labels, run_step):
-        return THRESHOLDS["probabilities"]
-    return THRESHOLDS["logits"]
-
-
-def _find_range(module: nn.Module, output: Tensor, run_step: Callable[[], StepResult]) -> tuple[float, float]:
-    """The range of 0, of `output` and of the outputs with other weights: a few logits may well lie from 0 to 1."""
+    # The range of 0 and of the outputs, also with other weights: a few logits may well lie from 0 to 1.
     generator = torch.Generator().manual_seed(0)
-    lowest = 0.0
-    highest = 0.0
+    lowest = highest = 0.0
     for trial in range(_TRIALS + 1):
         if trial:
             with _random_weights(module, generator, keeps_signs=trial % 2 == 0), suppress(OptionsError):
@@ -116,7 +101,13 @@ def _find_range(module: nn.Module, output: Tensor, run_step: Callable[[], StepRe
         highest = max(highest, float(values.max()))
         if lowest < 0 < highest:
             break
-    return lowest, highest
+    if lowest >= 0 and highest <= 1 + _ROUNDING:
+        return THRESHOLDS["probabilities"]
+    if highest <= 0:
+        return THRESHOLDS["log_probabilities"]
+    if has_label_for_each and bool((labels >= 0).all()) and _fits_labels(module, loss, labels, run_step):
+        return THRESHOLDS["probabilities"]
+    return THRESHOLDS["logits"]
 
 
 @contextmanager

@@ -6,7 +6,7 @@ A layer runs its own `forward`, whatever a subclass has made of it. Only its cal
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import cache, partial
 from typing import Any
 
@@ -85,9 +85,6 @@ class SyncForward:
     """Stands for the `forward` of a BatchNorm layer, and runs it with the statistics of all workers.
 
     Args:
-        model: The model.
-        layer: One of its layers.
-        group: The workers.
         number: The layer's number among those that are synchronised, from 1.
         warns: Whether to warn if the layer does not call `F.batch_norm`.
 
@@ -127,13 +124,9 @@ class SyncForward:
         # The compiler's error quotes the next line, and in a custom loop nnlo cannot catch that error.
         return self._run_with_statistics(*arguments, **keywords)  # drop fullgraph=True, or give sync_batchnorm=False
 
-    @property
-    def _is_in_step(self) -> bool:
-        return (self._layer.training or self._model.training) and self._group.is_in_step
-
     @outside_compiler
     def _run_with_statistics(self, *arguments: Any, **keywords: Any) -> Any:
-        if not self._is_in_step:
+        if not ((self._layer.training or self._model.training) and self._group.is_in_step):
             return self.__wrapped__(*arguments, **keywords)
         with without_process_group(self._layer), _GlobalStatistics(self._group, self._number) as mode:
             output = self.__wrapped__(*arguments, **keywords)
@@ -198,18 +191,16 @@ _ARGUMENT_NAMES: dict[Any, tuple[str, ...]] = {
 }
 
 
-def without_process_group(layer: nn.Module) -> AbstractContextManager[None]:
+@contextmanager
+def without_process_group(layer: nn.Module) -> Iterator[None]:
     """A context in which a `SyncBatchNorm` calls `F.batch_norm`, as it does where torch has no process group.
 
     With a group, torch's `forward` refuses CPUs and runs collectives of its own. The layer then gets a class in which
     BatchNorm's `forward` takes the place of that one, below those of the user's subclasses.
     """
-    has_group = isinstance(layer, nn.SyncBatchNorm) and dist.is_available() and dist.is_initialized()
-    return _ungroup(layer) if has_group else nullcontext()
-
-
-@contextmanager
-def _ungroup(layer: nn.Module) -> Iterator[None]:
+    if not (isinstance(layer, nn.SyncBatchNorm) and dist.is_available() and dist.is_initialized()):
+        yield
+        return
     kind: Any = type(layer)
     layer.__class__ = _derive_ungrouped(kind)
     try:

@@ -40,11 +40,7 @@ def _refuse_transform(*arguments: Any, **keywords: Any) -> NoReturn:
 class LayerSums:
     """The sums over the workers for one call of a layer, forwards and backwards. A padding batch adds zeros.
 
-    Args:
-        group: The workers.
-        number: The layer's number in its model, from 1.
-        eps: What the layer adds to its variance.
-        x: The layer's input.
+    `number` is the layer's number in its model, from 1. `eps` is what it adds to its variance, and `x` its input.
     """
 
     def __init__(self, group: StepGroup, number: int, eps: float, x: Tensor) -> None:
@@ -94,8 +90,14 @@ def batch_norm(
     momentum: float,
 ) -> Tensor:
     """This worker's rows of what `F.batch_norm` makes of all workers' rows in training."""
-    if is_func_transform_active():
-        return _normalize_in_transform(sums, x, (running_mean, running_var), weight, bias, momentum)
+    if is_func_transform_active():  # by operations that `torch.func.grad` and `vjp` can follow
+        plain, mean, variance, total = _standardize(sums, x.to(torch.promote_types(x.dtype, torch.float32)))
+        for running, value in ((running_mean, mean), (running_var, variance * total / (total - 1).clamp(min=1))):
+            if running is not None:
+                running.detach().lerp_(_cast(value.detach(), running), _cast(momentum * total.sign(), running))
+        if weight is not None:
+            plain = plain * _along_channels(weight, x)
+        return _cast(plain if bias is None else plain + _along_channels(bias, x), x)
     moments = _measure(x.detach())
     like = moments[0]
     # Doubles need the host's second sum if their squares cancel; see `_pool`.
@@ -143,24 +145,6 @@ def pool_moments(sums: LayerSums, count: int | Tensor, mean: Tensor, variance: T
     """
     pooled_mean, pooled_variance, _, _ = _PoolMoments.apply(count, mean, variance, sums)  # type: ignore[no-untyped-call]
     return pooled_mean, pooled_variance
-
-
-def _normalize_in_transform(
-    sums: LayerSums,
-    x: Tensor,
-    running: tuple[Tensor | None, Tensor | None],
-    weight: Tensor | None,
-    bias: Tensor | None,
-    momentum: float,
-) -> Tensor:
-    """`batch_norm` by operations that `torch.func.grad` and `vjp` can follow."""
-    y, mean, variance, count = _standardize(sums, x.to(torch.promote_types(x.dtype, torch.float32)))
-    for statistic, value in zip(running, (mean, variance * count / (count - 1).clamp(min=1)), strict=True):
-        if statistic is not None:
-            statistic.detach().lerp_(_cast(value.detach(), statistic), _cast(momentum * count.sign(), statistic))
-    if weight is not None:
-        y = y * _along_channels(weight, x)
-    return _cast(y if bias is None else y + _along_channels(bias, x), x)
 
 
 def _standardize(sums: LayerSums, x: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
@@ -273,8 +257,15 @@ class _Normalize(torch.autograd.Function):
         [gradient] = gradients
         x, weight, mean, variance, inverse_std = context.saved_tensors
         sums: LayerSums = context.sums
-        if torch.is_grad_enabled():
-            return *_differentiate_with_graph(sums, x, weight, gradient), None, None, None
+        if torch.is_grad_enabled():  # by operations that can be differentiated again, as for a gradient penalty
+            axes = [0, *range(2, x.dim())]
+            x = x.view_as(x)  # or the user's hooks on it would run twice
+            gradient = gradient.to(weight.dtype)
+            normalized, *_ = _standardize(sums, x.to(weight.dtype))
+            of_x = None
+            if x.requires_grad:
+                [of_x] = torch.autograd.grad(normalized, x, gradient * _along_channels(weight, x), create_graph=True)
+            return of_x, (gradient * normalized).sum(axes), gradient.sum(axes), None, None, None
         if x.numel():
             _, of_weight, of_bias = torch.ops.aten.native_batch_norm_backward.default(
                 gradient, x, weight, None, None, mean, inverse_std, True, sums.eps, [False, True, True]
@@ -290,20 +281,6 @@ class _Normalize(torch.autograd.Function):
         return of_x.addcmul_(gradient, _along_channels(scale, x)), of_weight, of_bias, None, None, None
 
     jvp = staticmethod(_refuse_transform)
-
-
-def _differentiate_with_graph(
-    sums: LayerSums, x: Tensor, weight: Tensor, gradient: Tensor
-) -> tuple[Tensor | None, Tensor, Tensor]:
-    """The gradients of `_Normalize` by operations that can be differentiated again, as for a gradient penalty."""
-    axes = [0, *range(2, x.dim())]
-    x = x.view_as(x)  # or the user's hooks on it would run twice
-    gradient = gradient.to(weight.dtype)
-    normalized, *_ = _standardize(sums, x.to(weight.dtype))
-    of_x = None
-    if x.requires_grad:
-        [of_x] = torch.autograd.grad(normalized, x, gradient * _along_channels(weight, x), create_graph=True)
-    return of_x, (gradient * normalized).sum(axes), gradient.sum(axes)
 
 
 class _PoolMoments(torch.autograd.Function):

@@ -615,7 +615,7 @@ class GradientEngine:
             after(self._settle(sums, batch.samples))
 
     def _start_step(self, x: Any, y: Any, samples: int) -> StepResult:
-        result = self.batch_gradient.start(x, y, samples)
+        result = self.batch_gradient.step.start(x, y, samples)
         return self._guard.read(result) if self._guard and self._weighs_terms else result
 
     def _run_step(self, x: Any, y: Any, sums: Tensor, samples: int) -> Tensor:

@@ -11,7 +11,7 @@ from torch import nn
 
 from nnlo.errors import OptionsError
 from nnlo.model import GradientStep, evaluate, get_loss, load_model, ready_made
-from nnlo.model.metrics import get_metric
+from nnlo.model.metrics import METRICS
 
 torch.set_num_threads(1)
 
@@ -45,7 +45,7 @@ def test_defaults_suit_the_model(name: str) -> None:
     x, y = torch.rand(3, *SHAPES[name]), torch.tensor([0, 1, 2])
     GradientStep(model, loss)(x, y)
     assert all(parameter.grad is not None for parameter in model.parameters())
-    assert set(evaluate(model, [(x, y)], loss, [get_metric("acc")])) == {"loss", "acc"}
+    assert set(evaluate(model, [(x, y)], loss, [METRICS["acc"]])) == {"loss", "acc"}
 
 
 @pytest.mark.parametrize("name", CLASSIFIERS)

@@ -13,7 +13,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.model.checks import check_fit
 from nnlo.model.inspect.state import SavedState, find_state_changes
 from nnlo.model.losses import Loss, get_loss
-from nnlo.model.metrics import get_metric, get_metrics
+from nnlo.model.metrics import METRICS, get_metrics
 from nnlo.model.step import GradientStep, evaluate
 from tests.support.jobs import Built, Rows
 
@@ -104,11 +104,11 @@ def test_several_inputs_and_outputs():
     y = [torch.zeros(2), torch.zeros(2)]
     sums = torch.zeros(2, dtype=torch.float64)
     loss = get_loss("mse")
-    GradientStep(module, loss, [get_metric("mae")])(x, y, sums)
+    GradientStep(module, loss, [METRICS["mae"]])(x, y, sums)
     # a: mean of (s a)^2 = 20, derivative 2 s mean(a^2) = 20; b: mean of (b + s)^2 = 12.5, derivative 2 mean(b + s) = 7
     assert module.scale.grad == 27.0
     assert sums.tolist() == [2 * 32.5, 8.0]
-    assert evaluate(module, [(x, y)], loss, [get_metric("mae")]) == {"loss": 32.5, "mae": 4.0}
+    assert evaluate(module, [(x, y)], loss, [METRICS["mae"]]) == {"loss": 32.5, "mae": 4.0}
     check_fit(module, x, y, loss)
 
 
@@ -145,7 +145,7 @@ def test_evaluation_weighs_by_samples_exactly():
         module.bias.fill_(-0.5)
     errors = [(2 * a - 0.5) - b for a, b in zip(x[:, 0].tolist(), y.tolist(), strict=True)]
     batches = [(x[:4], y[:4]), (x[4:5], y[4:5]), (x[5:], y[5:])]
-    found = evaluate(module, iter(batches), get_loss("mse"), [get_metric("mae")])
+    found = evaluate(module, iter(batches), get_loss("mse"), [METRICS["mae"]])
     assert found == {"loss": sum(e * e for e in errors) / 7, "mae": sum(map(abs, errors)) / 7}
 
 
@@ -236,7 +236,7 @@ def test_labels_that_do_not_fit_are_refused_in_one_line(outputs, labels, loss, s
 
 
 def test_top5_of_five_classes_is_refused():
-    labels, metrics = torch.tensor([0, 1]), [get_metric("top5")]
+    labels, metrics = torch.tensor([0, 1]), [METRICS["top5"]]
     check_fit(nn.Linear(6, 6), X, labels, CE, metrics)
     message = refusal(nn.Linear(6, 5), X, labels, CE, metrics)
     said = "of 5 classes, the right class is always among the best 5"
@@ -245,10 +245,10 @@ def test_top5_of_five_classes_is_refused():
 
 
 def test_a_metric_that_does_not_fit_is_named():
-    message = refusal(nn.Linear(6, 1), X, torch.tensor([0.5, 7.0]), get_loss("mse"), [get_metric("acc")])
+    message = refusal(nn.Linear(6, 1), X, torch.tensor([0.5, 7.0]), get_loss("mse"), [METRICS["acc"]])
     assert message.startswith("labels (2,) of a single output are not 0 or 1")
     assert "; choose other --metrics: auc, binary_acc, " in message and "--loss" not in message
-    assert "(metric 'top5')" in refusal(nn.Linear(6, 1), X, torch.zeros(2), get_loss("mse"), [get_metric("top5")])
+    assert "(metric 'top5')" in refusal(nn.Linear(6, 1), X, torch.zeros(2), get_loss("mse"), [METRICS["top5"]])
 
 
 def test_input_that_the_model_cannot_take():

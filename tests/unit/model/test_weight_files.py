@@ -16,7 +16,7 @@ from nnlo import Algo, H5Data, ModelPytorch, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.drivers import TrainingDriver
 from nnlo.errors import DataError, OptionsError
-from nnlo.model import evaluate, get_loss, get_metric, load_weights
+from nnlo.model import METRICS, evaluate, get_loss, load_weights
 from nnlo.reporting.files import OutputFiles
 from nnlo.runtime.launcher import RANK_VARIABLES
 from tests.support.driver_inputs import DATA, MLP
@@ -97,7 +97,7 @@ def linear(seed: int = 3) -> nn.Module:
 
 def wanted(module: nn.Module) -> dict[str, float]:
     loss = get_loss(CE)
-    found = evaluate(module, [(torch.from_numpy(X), torch.from_numpy(Y))], loss, [get_metric("acc")])
+    found = evaluate(module, [(torch.from_numpy(X), torch.from_numpy(Y))], loss, [METRICS["acc"]])
     return {f"val_{name}": value for name, value in found.items()}
 
 

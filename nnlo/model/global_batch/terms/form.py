@@ -61,8 +61,6 @@ class Term:
     Attributes:
         node: The autograd node that has computed it.
         output: The number of that node's output.
-        name: The node's name.
-        path: Its way into the loss.
         divisor: All that its sum is divided by, within it and on its path. With None, it counts by the samples.
         factor: All that its sum is multiplied by.
         is_count: False if it may hide a further mean, so that a divisor which is equal in all parts counts nothing.
@@ -125,7 +123,6 @@ class Form:
     """The terms of the loss of a part.
 
     Attributes:
-        samples: The size of the part.
         terms: The terms, without their siblings.
         weighers: Each node that applies learned weights to terms, with the number of that operand.
         has_factors: Whether any term is multiplied by a number.
@@ -178,16 +175,13 @@ class Form:
     @property
     def signature(self) -> int:
         """A number that changes with the kinds of terms, and with the operations whose results they reduce."""
-        return _digest_kinds(tuple((one.name, one.divisor is None, _name_end(one)) for one in self.terms))
+        # A trial has nodes of its own for a gather.
+        ends = [(one, "" if is_gather(one.ends[0]) else str(one.ends[0].name())) for one in self.terms]
+        return _digest_kinds(tuple((one.name, one.divisor is None, end) for one, end in ends))
 
 
 def _is_empty_sum(term: Term) -> bool:
     return term.divisor is None and term.name in nodes.SUMS and 0 in nodes.list_reduced_axes(term.node)[0]
-
-
-def _name_end(term: Term) -> str:
-    """The operation whose result a term reduces. A trial has nodes of its own for a gather."""
-    return "" if is_gather(term.ends[0]) else str(term.ends[0].name())
 
 
 @lru_cache(maxsize=256)
@@ -334,7 +328,16 @@ def _read_term(term: Term, samples: int) -> Term:
     name = term.name
     if not (name in nodes.MEANS or name in nodes.SUMS or name in nodes.LOSSES):
         term.ends.append(term.node)
-        return _read_other_sum(term) if term.path.is_tensor else term
+        # A sum that is divided by a tensor may also be written as `x @ mask` or `x.norm() ** 2`.
+        count = term.path.first_divisor
+        if term.path.is_tensor and name == nodes.DOT_PRODUCT and len(list_operands(term.node)) == 1:
+            mask = saved_argument(term.node, "tensor" if term.node.next_functions[0][0] else "self")
+            term.masks.append(mask)
+            term.is_count = type(count) is not float or _may_select(mask, count)
+        elif not (term.path.is_tensor and nodes.is_sum_of_powers(term.node, name)):
+            return term
+        term.divisor, term.count = term.path.divisor, count
+        return term
     divisor, factor = _descend(term.node, term, samples, 0)
     term.factor = _times(term.factor, factor)
     if divisor is not None:
@@ -348,25 +351,19 @@ def _read_term(term: Term, samples: int) -> Term:
     return term
 
 
-def _read_other_sum(term: Term) -> Term:
-    """Fill in the divisor of a sum that is written as `x @ mask` or `x.norm() ** 2`, and divided by a tensor."""
-    if term.name == nodes.DOT_PRODUCT and len(list_operands(term.node)) == 1:
-        mask = saved_argument(term.node, "tensor" if term.node.next_functions[0][0] else "self")
-        term.masks.append(mask)
-        count = term.path.first_divisor
-        term.is_count = type(count) is not float or _may_select(mask, count)
-    elif not nodes.is_sum_of_powers(term.node, term.name):
-        return term
-    term.divisor, term.count = term.path.divisor, term.path.first_divisor
-    return term
-
-
 def _descend(node: Any, term: Term, samples: int, depth: int) -> tuple[Number | None, Number]:
     """Return what the elements that `node` adds up have been divided by, if anything, and multiplied by."""
     name = node.name()
     if name in nodes.LOSSES:
         term.ends.append(node)
-        return _read_loss_divisor(node, name, term), _ONE
+        if saved_argument(node, "reduction") != nodes.MEAN_REDUCTION:
+            return None, _ONE
+        if name in nodes.CROSS_ENTROPIES:
+            if saved_argument(node, "weight") is not None:
+                term.dividers.append(node)
+            return _as_number(saved_argument(node, "total_weight")), _ONE
+        shape = read_output_shape(*list_operands(node)[0])
+        return float(math.prod(shape if name in nodes.ELEMENT_LOSSES else shape[:-1])), _ONE
     operands = list_operands(node)
     divisor, factor = None, _ONE
     is_passed = name in nodes.LINEAR or name in nodes.SUMS
@@ -385,7 +382,8 @@ def _descend(node: Any, term: Term, samples: int, depth: int) -> tuple[Number | 
             term.dividers.append(node)
         else:
             term.columns = constant if _sums_columns(operands[0][0], samples) else None
-    if is_passed and depth < _MOST_DEPTH and len(operands) <= _MOST_BRANCHES and not _stacks_samples(node, samples):
+    stacks_samples = name in nodes.STACKS and len(node.next_functions) == samples
+    if is_passed and depth < _MOST_DEPTH and len(operands) <= _MOST_BRANCHES and not stacks_samples:
         below, inner_factor = _descend_all(operands, term, samples, depth + 1)
         if below is not None:
             divisor = below if divisor is None else _times(divisor, below)
@@ -406,27 +404,12 @@ def _descend_all(operands: list[tuple[Any, int]], term: Term, samples: int, dept
     return None, _ONE
 
 
-def _stacks_samples(node: Any, samples: int) -> bool:
-    return node.name() in nodes.STACKS and len(node.next_functions) == samples
-
-
 def _sums_columns(node: Any, samples: int) -> bool:
     """Whether a node has added up the samples in each column."""
     if node.name() not in nodes.SUMS:
         return False
     shape, axes = nodes.list_reduced_axes(node)
     return 0 in axes and shape[:1] == (samples,) and samples not in read_output_shape(node, 0)
-
-
-def _read_loss_divisor(node: Any, name: str, term: Term) -> Number | None:
-    if saved_argument(node, "reduction") != nodes.MEAN_REDUCTION:
-        return None
-    if name in nodes.CROSS_ENTROPIES:
-        if saved_argument(node, "weight") is not None:
-            term.dividers.append(node)
-        return _as_number(saved_argument(node, "total_weight"))
-    shape = read_output_shape(*list_operands(node)[0])
-    return float(math.prod(shape if name in nodes.ELEMENT_LOSSES else shape[:-1]))
 
 
 def _may_select(mask: Tensor, count: float) -> bool:

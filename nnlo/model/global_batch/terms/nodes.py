@@ -196,16 +196,14 @@ def _recompute(node: Any, depth: int) -> Tensor:
         raise _NotKept
     operator: Any = _OPERATORS[name]
     operands = (earlier for earlier, _ in node.next_functions)
-    result: Tensor = operator(**dict(_list_arguments(node, list_arguments(operator), operands, depth)))
-    return result
-
-
-def _list_arguments(node: Any, arguments: list[Any], operands: Iterator[Any], depth: int) -> Iterator[tuple[str, Any]]:
-    fills = node.name() in _FILLINGS
-    for name, is_integer in arguments:
-        value = (saved_integer if is_integer else saved_argument)(node, name)
-        if name in ("self", "other", "mat2"):  # which can have a gradient, and come in the order of the operands
+    fills = name in _FILLINGS
+    arguments = {}
+    for key, is_integer in list_arguments(operator):
+        value = (saved_integer if is_integer else saved_argument)(node, key)
+        if key in ("self", "other", "mat2"):  # which can have a gradient, and come in the order of the operands
             operand = next(operands, None)
             if value is None:
                 value = torch.zeros((), device="cpu") if fills and operand is None else _recompute(operand, depth + 1)
-        yield name, 0 if fills and name == "value" else value
+        arguments[key] = 0 if fills and key == "value" else value
+    result: Tensor = operator(**arguments)
+    return result

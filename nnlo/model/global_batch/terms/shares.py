@@ -183,15 +183,12 @@ def _count_repeats(form: Form) -> float:
         and (form.samples > 1 or term.path.is_listed)
     ]
     if not averaged and len(form.pieces) >= form.samples:
-        averaged = [term.name for term in form.pieces if _averages_one_sample(term, form.samples)]
+        for term in form.pieces:  # a mean of several terms for each sample, as in `sum(losses) / (2 * len(x))`
+            divisor = term.path.divisor
+            is_averaged = term.path.is_listed and type(divisor) is float and not divisor % form.samples
+            if is_averaged and nodes.is_of_one_sample(term.node, form.samples):
+                averaged.append(term.name)
     return max(Counter(averaged).values()) / form.samples if averaged else 0.0
-
-
-def _averages_one_sample(term: Term, samples: int) -> bool:
-    """Whether a term is that of one sample in a mean of several for each, as in `sum(losses) / (2 * len(x))`."""
-    divisor = term.path.divisor
-    is_averaged = term.path.is_listed and type(divisor) is float and not divisor % samples
-    return is_averaged and nodes.is_of_one_sample(term.node, samples)
 
 
 class Plan(Enum):
@@ -218,9 +215,8 @@ class PartLosses:
     @property
     def finite_share(self) -> float:
         """The share of the samples whose part has a finite loss; 1 if there are none."""
-        return (
-            sum(part.samples for part in self.parts if part.is_finite) / sum(part.samples for part in self.parts) or 1
-        )
+        finite = sum(part.samples for part in self.parts if part.is_finite)
+        return finite / sum(part.samples for part in self.parts) or 1
 
     def share(self, own: LossSummary, name: str) -> float:
         """The share of a part in the samples, the weight or the rows of all."""
@@ -286,9 +282,8 @@ class PartLosses:
         scale = sum(values)
         bound = 1e-12 * total * abs(scale)
         pairs = zip(self.parts, values, strict=True)
-        return bool(total) == bool(scale) and all(
-            abs(part.weight * scale - one * total) <= bound for part, one in pairs
-        )
+        are_near = all(abs(part.weight * scale - one * total) <= bound for part, one in pairs)
+        return bool(total) == bool(scale) and are_near
 
 
 def _differ(values: Sequence[float]) -> bool:

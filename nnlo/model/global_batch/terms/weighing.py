@@ -68,7 +68,9 @@ def weigh_result(
         result = result._replace(weight=total * sample_share, counted=own.rows)
     if shares is None:
         return result
-    counts_rows = not has_labels and len(shares) == 1 and all(map(_is_whole, comparison.filled))
+    # A divisor with a fraction is a sum of weights, which further numbers do not have.
+    has_fractions = (0.001 < part.divisors[0] % 1 < 0.999 for part in comparison.filled)
+    counts_rows = not has_labels and len(shares) == 1 and not any(has_fractions)
     numbers = {name: number for name, number in result.numbers.items() if name not in summed and row_share}
     if numbers:
         means = [None] * len(shares) if form.is_blank else [_recompute_mean(term) for term in form.counted]
@@ -81,11 +83,6 @@ def weigh_result(
             numbers[name] = _times(number, share / row_share)
     loss = loss if form.is_blank else weigh_terms(loss, form, shares / sample_share, comparison)
     return result._replace(loss=loss, numbers={**result.numbers, **numbers})
-
-
-def _is_whole(part: LossSummary) -> bool:
-    """False if the part's divisor is evidently a sum of weights, which further numbers do not have."""
-    return not 0.001 < part.divisors[0] % 1 < 0.999
 
 
 def _recompute_mean(term: Term) -> Tensor | None:
