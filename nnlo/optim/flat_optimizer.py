@@ -116,7 +116,6 @@ class FlatOptimizer:
     Args:
         optimizer: torch's optimizer, whose `param_groups` each step reads.
         parts: the slices of the vector that are its parameters.
-        clip: the clipping before each step.
         kernel: replaces torch's step.
         slots: the parameters whose gradients may be marked as missing.
         split_groups: the groups of a checkpoint in which unused parameters have groups of their own.
@@ -152,7 +151,8 @@ class FlatOptimizer:
             for part in parts
         ]
         self._split_groups = split_groups
-        self._initial_rates: list[Any] = [_copy_rate(group) for group in optimizer.param_groups]
+        rates = (group.get("lr") for group in optimizer.param_groups)
+        self._initial_rates: list[Any] = [rate.item() if isinstance(rate, Tensor) else rate for rate in rates]
         self.factor = 1.0
         self.frozen: Sequence[Sequence[int]] = ()
         # torch wraps step() for hooks, profiler and compiler: that loads the compiler and doubles a small step's time.
@@ -176,8 +176,15 @@ class FlatOptimizer:
             state = self.optimizer.state
             for part in self._slices:
                 self._kernel(part.view(vector), part.view(gradient), state[part.parameter], groups[part.group], **skip)
-        else:
-            self._torch_step(vector, gradient)
+        else:  # torch's own code, which also creates the state
+            for part in self._slices:
+                part.parameter.data = part.view(vector)
+                part.parameter.grad = part.view(gradient)
+            with torch.no_grad():
+                self._unwrapped_step(self.optimizer)
+            for part in self._slices:
+                part.parameter.grad = None
+            self._has_state = True
 
     @contextmanager
     def only_if(self, condition: Tensor) -> Iterator[None]:
@@ -223,17 +230,6 @@ class FlatOptimizer:
             return False
         pieces = [(part.view(vector), part.view(gradient), groups[part.group]["lr"]) for part in self._slices]
         return all(run_fused("descend", piece, rate) for *piece, rate in pieces)
-
-    def _torch_step(self, vector: Tensor, gradient: Tensor) -> None:
-        """Take the step with torch's own code, which also creates the state."""
-        for part in self._slices:
-            part.parameter.data = part.view(vector)
-            part.parameter.grad = part.view(gradient)
-        with torch.no_grad():
-            self._unwrapped_step(self.optimizer)
-        for part in self._slices:
-            part.parameter.grad = None
-        self._has_state = True
 
     def _step_pieces(self, vector: Tensor, gradient: Tensor, missing: set[int]) -> None:
         """Step all parameters but those at the offsets `missing`, each with its own step count."""
@@ -391,8 +387,11 @@ class FlatOptimizer:
             for index, part in enumerate(self._slices):
                 current = self.optimizer.state[part.parameter]
                 for name, saved in state["state"].get(index, {}).items():
-                    if name in current and _can_replace(current[name], saved):
-                        current[name] = saved
+                    own = current.get(name)
+                    if isinstance(own, Tensor) and isinstance(saved, Tensor) and is_outline(own):
+                        is_alike = (saved.shape, saved.dtype, saved.device) == (own.shape, own.dtype, own.device)
+                        if is_alike and saved.untyped_storage().nbytes() == saved.nbytes:  # no view of a larger one
+                            current[name] = saved
         self.load_state_dict(state)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -421,20 +420,6 @@ def is_outline(value: Tensor) -> bool:
     return value.numel() > 1 and not any(value.stride())
 
 
-def _can_replace(outline: object, saved: object) -> bool:
-    """Whether a saved tensor is like the outline of one, and no view of a larger one."""
-    if not (isinstance(outline, Tensor) and isinstance(saved, Tensor) and is_outline(outline)):
-        return False
-    is_alike = (saved.shape, saved.dtype, saved.device) == (outline.shape, outline.dtype, outline.device)
-    return is_alike and saved.untyped_storage().nbytes() == saved.nbytes
-
-
-def _copy_rate(group: Mapping[str, Any]) -> float | None:
-    """A group's learning rate, which may be a tensor, as a number; None if it has none."""
-    rate: float | Tensor | None = group.get("lr")
-    return rate.item() if isinstance(rate, Tensor) else rate
-
-
 def can_share_state(optimizer: FlatOptimizer) -> bool:
     """Whether the state can exist before the first step, as it must if several processes are to share it."""
     return optimizer.has_known_state and not any(group.get("dampening") for group in optimizer.optimizer.param_groups)
@@ -446,12 +431,9 @@ def state_bytes(optimizer: FlatOptimizer) -> int:
 
 
 def share_state(optimizer: FlatOptimizer, memory: Tensor, keeps: bool) -> None:
-    """Move the optimizer's state into shared memory.
+    """Move the optimizer's state, or its outline, into shared `memory`, which is uint8 of `state_bytes` bytes.
 
-    Args:
-        optimizer: an optimizer whose state exists, or its outline.
-        memory: uint8, of `state_bytes` bytes.
-        keeps: whether to copy this optimizer's values there; otherwise it adopts those in `memory`.
+    With `keeps`, this optimizer's values are copied there; otherwise it adopts those in `memory`.
     """
     start = 0
     for state, name, value in optimizer.state_tensors():

@@ -36,8 +36,6 @@ class OptimizedModel:
 
     Attributes:
         groups: the parameter groups, which may be none.
-        module: the model.
-        layout: its layout.
         keeps_missing: whether the marks of missing gradients reach the optimizer.
         missing: the gradients that this rank's backward passes on an accelerator have left out.
         get_optimizer: the function of that name of its builder.
@@ -97,61 +95,40 @@ class OptimizedModel:
 def groups_of(
     module: nn.Module, layout: Layout, wanted: Iterable[Mapping[str, Any]] | None
 ) -> tuple[ParameterGroup, ...]:
-    """Translate torch's parameter groups into ranges of the flat vector.
+    """Translate torch's parameter groups into ranges of the flat vector. Raises OptionsError if they are invalid.
 
-    Args:
-        module: the model.
-        layout: its layout.
-        wanted: dictionaries with "params", parameters of the module, and settings; None for no groups.
-
-    Returns:
-        A group of all other parameters, followed by the groups of `wanted`. Frozen parameters are skipped.
-
-    Raises:
-        OptionsError: for an invalid description.
+    The result is a group of all other parameters, followed by the groups of `wanted`. Frozen parameters are skipped.
     """
     if wanted is None:
         return ()
+    is_list = isinstance(wanted, Iterable) and not isinstance(wanted, Mapping)
+    groups: list[Any] = list(wanted) if is_list else [None]
+    if not all(isinstance(group, Mapping) and "params" in group for group in groups):
+        raise OptionsError(
+            f"{GROUPS_SOURCE} must return a list of dictionaries, each with 'params' and settings of its own"
+        )
     trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
     slots = {id(parameter): slot for parameter, slot in zip(trained, layout.parameters, strict=True)}
     known = {id(parameter) for parameter in module.parameters()}
     explicit: list[tuple[dict[str, Any], list[TensorSlot]]] = []
     taken: set[int] = set()
-    for group in _list_groups(wanted):
+    for group in groups:
+        members = [group["params"]] if isinstance(group["params"], nn.Parameter) else list(group["params"])
+        for member in members:
+            if id(member) not in known:
+                raise OptionsError(
+                    f"{GROUPS_SOURCE}: 'params' holds something that is not a parameter of the model it was given"
+                )
+            if id(member) in taken:
+                raise OptionsError(
+                    f"{GROUPS_SOURCE}: a parameter of shape {tuple(member.shape)} is in two groups: put it in only "
+                    "one group"
+                )
+            taken.add(id(member))
         settings = {key: value for key, value in group.items() if key != "params"}
-        members = _claim_parameters(group["params"], known, taken)
-        explicit.append((settings, [slots[key] for key in members if key in slots]))
+        explicit.append((settings, [slots[id(member)] for member in members if id(member) in slots]))
     rest: list[TensorSlot] = [slot for key, slot in slots.items() if key not in taken]
-    return tuple(
-        ParameterGroup(settings, _merge_ranges(members)) for settings, members in [({}, rest), *explicit] if members
-    )
-
-
-def _list_groups(description: Any) -> list[Mapping[str, Any]]:
-    is_list = isinstance(description, Iterable) and not isinstance(description, Mapping)
-    groups: list[Any] = list(description) if is_list else [None]
-    if not all(isinstance(group, Mapping) and "params" in group for group in groups):
-        raise OptionsError(
-            f"{GROUPS_SOURCE} must return a list of dictionaries, each with 'params' and settings of its own"
-        )
-    return groups
-
-
-def _claim_parameters(params: Any, known: set[int], taken: set[int]) -> list[int]:
-    """The ids of a group's parameters, which are added to `taken`. Raises OptionsError if one is unknown or taken."""
-    members = [params] if isinstance(params, nn.Parameter) else list(params)
-    for member in members:
-        if id(member) not in known:
-            raise OptionsError(
-                f"{GROUPS_SOURCE}: 'params' holds something that is not a parameter of the model it was given"
-            )
-        if id(member) in taken:
-            raise OptionsError(
-                f"{GROUPS_SOURCE}: a parameter of shape {tuple(member.shape)} is in two groups: put it in only one "
-                "group"
-            )
-        taken.add(id(member))
-    return [id(member) for member in members]
+    return tuple(ParameterGroup(settings, _merge_ranges(own)) for settings, own in [({}, rest), *explicit] if own)
 
 
 def _merge_ranges(slots: Sequence[TensorSlot]) -> tuple[tuple[int, int], ...]:

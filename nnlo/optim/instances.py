@@ -29,7 +29,6 @@ class OptimizerInstances:
     Args:
         given: An optimizer of `model`, or a list of them.
         schedulers: Schedulers of these optimizers.
-        model: The model.
 
     Attributes:
         trained: The final `FlatOptimizer.state_dict()` of each peer in this process that has taken steps.
@@ -53,10 +52,13 @@ class OptimizerInstances:
         self._trainable = [parameter for parameter in model.parameters() if parameter.requires_grad]
         if not all(drives_any(scheduler, self.optimizers) for scheduler in schedulers):
             raise OptionsError("the scheduler belongs to another optimizer: give optimizer=scheduler.optimizer")
-        with self._keeping_members():
+        members = self._list_members()
+        try:
             for optimizer in self.optimizers:
                 adapter_of(model).adapt_optimizer(optimizer)
             self._trained_members = self._list_members()
+        finally:
+            self._set_members(members)
         if set(chain(*self._trained_members)) - set(self._parameters):
             raise OptionsError(
                 "the optimizer holds a tensor that is not a parameter of the model: create the optimizer for this "
@@ -76,28 +78,20 @@ class OptimizerInstances:
             group["params"][:] = tensors  # LBFGS keeps this list
 
     @contextmanager
-    def _keeping_members(self) -> Iterator[None]:
-        """A context after which each group has the same tensors as before."""
-        members = self._list_members()
-        try:
-            yield
-        finally:
-            self._set_members(members)
-
-    @contextmanager
     def _hiding_untrained(self) -> Iterator[None]:
         """A context in which the optimizers lack the tensors that the model's adapter leaves out, and their state.
 
         These are the frozen weights of a Keras model, which the script may unfreeze for its next training.
         """
-        untrained = set(chain(*self._list_members())) - set(chain(*self._trained_members))
+        members = self._list_members()
+        untrained = set(chain(*members)) - set(chain(*self._trained_members))
         states = [state for optimizer in self.optimizers for state in list_states(optimizer)]
         hidden = [{tensor: state.pop(tensor) for tensor in untrained if tensor in state} for state in states]
         try:
-            with self._keeping_members():
-                self._set_members(self._trained_members)
-                yield
+            self._set_members(self._trained_members)
+            yield
         finally:
+            self._set_members(members)
             for state, entries in zip(states, hidden, strict=True):
                 state.update(entries)
 

@@ -71,8 +71,6 @@ class ModuleOptimizer(FlatOptimizer):
     Args:
         name: what messages call it.
         create: creates the torch optimizer for a model.
-        model: the model.
-        clip: the clipping before each step.
         device: where the vectors are, which need not be where the model is.
 
     Attributes:
@@ -117,7 +115,14 @@ class ModuleOptimizer(FlatOptimizer):
         self.has_known_state = _has_class_among(optimizer, _ZERO_STATE) and not _has_hooks(optimizer)
         self.borrows_parameters = self._model.gives_module and not is_torchs
         if self._model.gives_module and is_torchs:
-            self._move_to_stand_ins(optimizer)
+            self._module = self._choose_module()
+            stand_ins = dict(zip(self._model.module.parameters(), self._module.parameters(), strict=True))
+            for group in optimizer.param_groups:
+                for parameter in group["params"]:
+                    if parameter in optimizer.state:
+                        stand_in = stand_ins[parameter]
+                        optimizer.state[stand_in] = place_state(optimizer.state.pop(parameter), stand_in, group)
+                group["params"][:] = [stand_ins[parameter] for parameter in group["params"]]  # LBFGS keeps this list
         self._parameters = [(find_parameter(self._module, slot.name), slot) for slot in self._model.layout.parameters]
         if self._module is not self._model.module:  # each step brings the weights
             for parameter, _ in self._parameters:
@@ -133,16 +138,6 @@ class ModuleOptimizer(FlatOptimizer):
             return with_data(tensor, tensor.data if is_frozen else tensor.data.to(self._device))
 
         return copy_structure(self._model.module, convert)
-
-    def _move_to_stand_ins(self, optimizer: torch.optim.Optimizer) -> None:
-        self._module = self._choose_module()
-        stand_ins = dict(zip(self._model.module.parameters(), self._module.parameters(), strict=True))
-        for group in optimizer.param_groups:
-            for parameter in group["params"]:
-                if parameter in optimizer.state:
-                    stand_in = stand_ins[parameter]
-                    optimizer.state[stand_in] = place_state(optimizer.state.pop(parameter), stand_in, group)
-            group["params"][:] = [stand_ins[parameter] for parameter in group["params"]]  # LBFGS keeps this list
 
     def step(self, vector: Tensor, gradient: Tensor) -> None:
         step: Callable[[], object] = self.optimizer.step
@@ -231,7 +226,13 @@ class ModuleOptimizer(FlatOptimizer):
             parameter.grad = gradient
 
     def _set_gradients(self, gradient: Tensor) -> None:
-        missing = self._find_missing(gradient) | self._frozen_names
+        if self._model.keeps_missing:
+            missing = {slot.name for slot in self._finder(gradient, self.frozen)}
+        else:  # the marks get lost, so a parameter has no gradient if it seems unused and has zeros
+            unused = [slot for slot in self._finder.slots if slot.name in self._model.unused]
+            are_used = torch.stack([slot.view(gradient).any() for slot in unused]).tolist() if unused else []
+            missing = {slot.name for slot, is_used in zip(unused, are_used, strict=True) if not is_used}
+        missing |= self._frozen_names
         self._clip(gradient)
         for parameter, slot in self._parameters:
             parameter.grad = None if slot.name in missing else self._convert_like(slot.view(gradient), parameter)
@@ -250,14 +251,6 @@ class ModuleOptimizer(FlatOptimizer):
         for parameter, slot in self._parameters:
             if parameter.data_ptr() != start + slot.offset * vector.itemsize:
                 slot.view(vector).copy_(as_real(parameter.detach()))
-
-    def _find_missing(self, gradient: Tensor) -> set[str]:
-        """The names of the parameters without a gradient; if marks get lost, those that seem unused and have zeros."""
-        if self._model.keeps_missing:
-            return {slot.name for slot in self._finder(gradient, self.frozen)}
-        unused = [slot for slot in self._finder.slots if slot.name in self._model.unused]
-        are_used = torch.stack([slot.view(gradient).any() for slot in unused]).tolist() if unused else []
-        return {slot.name for slot, is_used in zip(unused, are_used, strict=True) if not is_used}
 
     def outline_state(self) -> None:
         """Outline the state of the parameters that have none yet, one at a time, if `has_known_state`."""
@@ -379,18 +372,9 @@ def _list_hook_ids(module: nn.Module) -> set[int]:
 
 
 def _call_with_model(name: str, create: Callable[[nn.Module], Any], module: nn.Module) -> tuple[Optimizer, set[str]]:
-    """Create an optimizer for the model itself.
+    """Return an optimizer for the model itself, and the names of the parameters that `create` has frozen.
 
-    Args:
-        name: What messages call the optimizer.
-        create: The function.
-        module: The model, whose hooks and frozen parameters are the same afterwards.
-
-    Returns:
-        The optimizer, and the names of the parameters that the function has frozen.
-
-    Raises:
-        OptionsError: If the function unfreezes a parameter, adds a hook, or returns the same optimizer each time.
+    The model's hooks and frozen parameters are the same afterwards. Raises OptionsError for an unfit function.
     """
     parameters = dict(module.named_parameters())
     was_trainable = {key: parameter.requires_grad for key, parameter in parameters.items()}

@@ -38,19 +38,9 @@ class Muon(torch.optim.Optimizer):
         adamw_betas: tuple[float, float] = (0.9, 0.999),
         adamw_eps: float = 1e-8,
     ) -> None:
-        defaults = {
-            "lr": lr,
-            "weight_decay": weight_decay,
-            "momentum": momentum,
-            "nesterov": nesterov,
-            "ns_coefficients": ns_coefficients,
-            "eps": eps,
-            "ns_steps": ns_steps,
-            "adjust_lr_fn": adjust_lr_fn,
-            "adamw_betas": adamw_betas,
-            "adamw_eps": adamw_eps,
-        }
-        super().__init__(params, defaults)
+        values = (lr, weight_decay, momentum, nesterov, ns_coefficients, eps, ns_steps, adjust_lr_fn)
+        defaults = dict(zip(_MUON_SETTINGS, values, strict=True))
+        super().__init__(params, {**defaults, "adamw_betas": adamw_betas, "adamw_eps": adamw_eps})
         for group in self.param_groups:  # torch checks the settings
             _make_muon([torch.zeros(1, 1, device="cpu")], group)
             _make_adamw([torch.zeros(1, device="cpu")], group)

@@ -90,7 +90,6 @@ class OptimizerSet(FlatOptimizer):
     Args:
         name: what messages call them.
         create: creates one torch optimizer, or a list of them, for a model.
-        model: the model that is trained.
         clip: the clipping, for each optimizer by itself.
 
     Attributes:

@@ -23,7 +23,6 @@ def to_plain_state_dict(
         groups: The "param_groups" in the state dict of an optimizer that `spec` has built, with the current settings.
         stepper: The optimizer that takes the steps, whose state is copied; None for no state.
         spec: What the optimizer is built from; None if the mode has none of torch's.
-        model: The model.
     """
     result: dict[str, Any] = {"state": {}, "param_groups": groups}
     if model.optimizers is not None:

@@ -24,7 +24,6 @@ class SchedulerConfig:
     """A learning rate scheduler, and when it is stepped.
 
     Attributes:
-        scheduler: The scheduler.
         interval: "epoch" or "step"; None leaves the choice to --scheduler-interval, or else to the set-up.
         frequency: The number of intervals between two steps of the scheduler.
         monitor: The entry of the history that a plateau scheduler follows.

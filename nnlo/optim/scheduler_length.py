@@ -113,7 +113,6 @@ class RunLength:
     """The length of a run in the units that a scheduler may count.
 
     Attributes:
-        epochs: The epochs.
         steps: The optimizer's steps.
         rounding: By how many steps a script that rounds down counts fewer.
         batches: The batches of all workers, which are the steps of a script for one process.
@@ -158,7 +157,8 @@ def find_interval(scheduler: Any, run: RunLength) -> str | None:
         raise UnclearInterval(f"{length} (to step it after each update, {length.advise(run.steps)})")
     if any(map(run.has_steps_of, lengths)) or any(_ends_with_run(part, run) for part in parts):
         return "step"
-    if any(map(_is_made_for_steps, parts)):
+    is_of_transformers = any("num_warmup_steps" in _read_keywords(part) for part in parts)
+    if is_of_transformers or any(isinstance(part, lr_scheduler.OneCycleLR | lr_scheduler.CyclicLR) for part in parts):
         if length and length.remaining < run.steps / 2:
             raise UnclearInterval(str(length))
         return "step"
@@ -167,7 +167,8 @@ def find_interval(scheduler: Any, run: RunLength) -> str | None:
     # A schedule counts epochs if it is shorter than one epoch's steps, or by ratio nearer to the epochs than the steps.
     if length and length.start + length.value >= max(run.steps // run.epochs, math.sqrt(run.epochs * run.steps)):
         raise UnclearInterval(str(length))
-    warm_up = max(map(_count_warm_up, parts))
+    ramps = [part for part in parts if isinstance(part, lr_scheduler.LinearLR)]
+    warm_up = max((ramp.total_iters for ramp in ramps if ramp.end_factor > ramp.start_factor), default=0)
     if warm_up > max(run.epochs, _LONGEST_EPOCH_WARM_UP):
         raise UnclearInterval(f"the scheduler's warm-up takes {warm_up} steps")
     return None
@@ -203,16 +204,6 @@ def _read_keywords(scheduler: Any) -> dict[str, Any]:
 def _find_transformers_length(scheduler: Any) -> SchedulerLength | None:
     steps = _read_keywords(scheduler).get("num_training_steps")
     return SchedulerLength("LambdaLR", "num_training_steps", steps, taken=scheduler.last_epoch) if steps else None
-
-
-def _is_made_for_steps(scheduler: Any) -> bool:
-    is_of_transformers = "num_warmup_steps" in _read_keywords(scheduler)
-    return is_of_transformers or isinstance(scheduler, lr_scheduler.OneCycleLR | lr_scheduler.CyclicLR)
-
-
-def _count_warm_up(scheduler: Any) -> int:
-    is_rising = isinstance(scheduler, lr_scheduler.LinearLR) and scheduler.end_factor > scheduler.start_factor
-    return scheduler.total_iters if is_rising else 0
 
 
 def _ends_with_run(scheduler: Any, run: RunLength) -> bool:

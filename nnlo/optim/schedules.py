@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
 from typing import Any, TypeAlias
 
@@ -55,10 +55,14 @@ class Schedule(Options):
             return what if isinstance(what, Schedule) else FunctionSchedule(function=what)
         if not isinstance(what, str | None):
             raise OptionsError(f"schedule must be a name, a Schedule or a function of the epoch, not {what!r}")
-        kind = SCHEDULES[what or "constant"]
-        known = schedule_parameters(what or "constant")
+        name = what or "constant"
+        kind = SCHEDULES[name]
+        known = schedule_parameters(name)
         if unknown := sorted(set(params or {}) - set(known)):
-            raise _unknown_parameter_error(what or "constant", unknown[0], known)
+            others = ", ".join(schedules_with_parameter(unknown[0]))
+            fix = f"name a --schedule that has it: {others}" if others else "drop it or name another --schedule"
+            has = f"it has {', '.join(known) or 'none'}"
+            raise OptionsError(f"--schedule-params: --schedule {name} has no parameter '{unknown[0]}': {has}; {fix}")
         if warmup < 0:
             raise OptionsError(f"--warmup must be at least 0, not {warmup:g}")
         try:
@@ -222,15 +226,9 @@ SCHEDULES.register("plateau", Plateau)
 def choose_scheduler(
     schedule: Schedule, given: SchedulerFunction | None, hook: SchedulerFunction | None
 ) -> SchedulerFunction | None:
-    """What makes the scheduler of a run, if it has one.
+    """What makes the scheduler of a run, if it has one. Raises OptionsError if the arguments do not fit together.
 
-    Args:
-        schedule: The run's schedule.
-        given: The argument `scheduler`.
-        hook: The model's `get_scheduler`, which gives way to `given` and to the schedule "plateau".
-
-    Raises:
-        OptionsError: If these do not fit together.
+    `given` is the argument `scheduler`. The model's `get_scheduler`, `hook`, gives way to it and to "plateau".
     """
     if given is not None and not callable(given):
         raise OptionsError("scheduler must be a function of the optimizer, as lambda optimizer: StepLR(optimizer, 10)")
@@ -251,7 +249,6 @@ def factor_by_steps(
     epoch, so rounding down gives the exact step. If it has a leftover sample more, they end just before their share.
 
     Args:
-        schedule: What follows the warm-up.
         warmup_steps: The steps of the warm-up, or below 1 their share of all steps.
         epoch: The epochs that are over, with a fraction.
         epochs: The length of the run.
@@ -280,11 +277,3 @@ def schedule_parameters(schedule: str) -> list[str]:
 def schedules_with_parameter(parameter: str) -> list[str]:
     """The schedules with a parameter of that name."""
     return [name for name in SCHEDULES if parameter in schedule_parameters(name)]
-
-
-def _unknown_parameter_error(schedule: str, name: str, known: Sequence[str]) -> OptionsError:
-    """The error for a parameter that the schedule does not have; it names the schedules that do."""
-    others = schedules_with_parameter(name)
-    fix = f"name a --schedule that has it: {', '.join(others)}" if others else "drop it or name another --schedule"
-    has = f"it has {', '.join(known)}" if known else "it has none"
-    return OptionsError(f"--schedule-params: --schedule {schedule} has no parameter '{name}': {has}; {fix}")

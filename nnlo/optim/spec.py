@@ -186,16 +186,10 @@ class OptimizerSpec:
     def of(
         cls, name: GivenOptimizer, settings: Mapping[str, Any], fused: bool = True, clip: Clip = NO_CLIP
     ) -> OptimizerSpec:
-        """Check an optimizer's name and settings.
+        """Check an optimizer and its `settings`, the arguments of torch's class. Raises OptionsError.
 
-        Args:
-            name: a name in OPTIMIZERS, in any case, a class, or a function of the model.
-            settings: arguments of torch's class: `lr` or `learning_rate`, `momentum`, ...
-            fused: whether to use torch's fused step where there is one.
-            clip: the clipping before each step.
-
-        Raises:
-            OptionsError: for an unknown name, or an unknown or invalid setting.
+        `name` is in OPTIMIZERS, in any case, or is a class or a function of the model. With `fused`, torch's fused step
+        is used where there is one.
         """
         source = None if isinstance(name, str) else name
         name = OPTIMIZERS.canonical(name.lower()) if isinstance(name, str) else optimizer_name(name)
@@ -258,7 +252,17 @@ class OptimizerSpec:
         implementation: dict[str, Any] = {"fused": True} if fused else {"foreach": False}
         split = model.split_unused() if model is not None and model.unused else ()
         slots = model.layout.parameters if model is not None and model.keeps_missing else ()
-        parts, param_groups = _make_param_groups(self.name, vector, groups if slots else split or groups)
+        parts: list[ParameterSlice] = []
+        param_groups: list[dict[str, Any]] = []
+        stepped = groups if slots else split or groups
+        for index, group in enumerate(stepped or [ParameterGroup({}, ((0, len(vector)),))]):
+            slices = [
+                ParameterSlice(nn.Parameter(vector[start:stop]), index, start, stop, stop - start == len(vector))
+                for start, stop in group.runs
+            ]
+            settings = _normalize_settings(self.name, kind, group.settings)
+            param_groups.append({"params": [part.parameter for part in slices], **settings})
+            parts += slices
         try:
             optimizer = kind.torch_class(param_groups, **kind.fixed, **self.settings, **implementation)
         except (ValueError, TypeError, LookupError, OverflowError) as error:
@@ -297,8 +301,7 @@ class OptimizerSpec:
     def create_for_step(self, get_optimizer: Callable[[nn.Module], Any] | None, module: nn.Module) -> Any:
         """The third argument of a manual step: the model's optimizers, with the class or the settings of this spec.
 
-        Raises:
-            OptionsError: if the model's function returns anything but optimizers, or a setting would have no effect.
+        Raises OptionsError if the model's function returns anything else, or if a setting would have no effect.
         """
         kind = self.kind
         function = get_optimizer if kind else self.source or get_optimizer
@@ -367,8 +370,12 @@ def _normalize_settings(name: str, kind: OptimizerKind | None, settings: Mapping
     aliases = {alias: key for alias, key in SETTING_ALIASES.items() if not (kind and alias in kind.arguments)}
     if kind and kind.torch_class is torch.optim.RMSprop:
         aliases["rho"] = "alpha"
-    if kind and "betas" in kind.arguments:
-        settings = _join_betas(name, kind.arguments["betas"], settings)
+    if kind and "betas" in kind.arguments and settings.keys() & {"beta_1", "beta_2"}:  # as Keras calls them
+        if "betas" in settings:
+            raise OptionsError(f"optimizer '{name}': 'betas' is the same as 'beta_1' and 'beta_2': give one of them")
+        others = dict(settings)
+        betas = (others.pop("beta_1", kind.arguments["betas"][0]), others.pop("beta_2", kind.arguments["betas"][1]))
+        settings = {**others, "betas": tuple(map(to_python_number, betas))}
     for alias, setting in aliases.items():
         if {alias, setting} <= settings.keys():
             raise OptionsError(f"optimizer '{name}': '{setting}' and '{alias}' are the same: give one of them")
@@ -393,33 +400,5 @@ def _normalize_settings(name: str, kind: OptimizerKind | None, settings: Mapping
     return renamed
 
 
-def _join_betas(name: str, default: Any, settings: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The settings with `beta_1` and `beta_2`, as Keras calls them, as torch's `betas`. Raises OptionsError."""
-    if not settings.keys() & {"beta_1", "beta_2"}:
-        return settings
-    if "betas" in settings:
-        raise OptionsError(f"optimizer '{name}': 'betas' is the same as 'beta_1' and 'beta_2': give one of them")
-    others = dict(settings)
-    betas = (others.pop("beta_1", default[0]), others.pop("beta_2", default[1]))
-    return {**others, "betas": tuple(map(to_python_number, betas))}
-
-
 def _is_number(value: object) -> bool:
     return isinstance(value, Real) and not isinstance(value, bool)
-
-
-def _make_param_groups(
-    name: str, vector: Tensor, groups: Sequence[ParameterGroup]
-) -> tuple[list[ParameterSlice], list[dict[str, Any]]]:
-    """The slices of the vector, and its parameter groups in torch's format."""
-    parts: list[ParameterSlice] = []
-    param_groups: list[dict[str, Any]] = []
-    for index, group in enumerate(groups or [ParameterGroup({}, ((0, len(vector)),))]):
-        group_slices = [
-            ParameterSlice(torch.nn.Parameter(vector[start:stop]), index, start, stop, stop - start == len(vector))
-            for start, stop in group.runs
-        ]
-        settings = _normalize_settings(name, OPTIMIZERS[name], group.settings)
-        param_groups.append({"params": [part.parameter for part in group_slices], **settings})
-        parts += group_slices
-    return parts, param_groups

@@ -107,25 +107,18 @@ def note_final_rates(optimizer: Optimizer) -> None:
 def read_use(optimizers: Sequence[Optimizer]) -> OptimizerUse:
     """What a script's optimizers have been through, without the position of their schedulers."""
     groups = [(group, read_defaults(one)) for one in optimizers for group in one.param_groups]
-    return OptimizerUse(
-        steps=_count_steps(optimizers),
-        trainings=max(_RECORDS.get(one, _Record()).trainings for one in optimizers),
-        has_default_rates=all(_read_rate(group) == _read_rate(defaults) for group, defaults in groups),
-        has_new_rates=any(map(_has_new_rates, optimizers)),
-    )
-
-
-def _count_steps(optimizers: Sequence[Optimizer]) -> int | None:
     states = [state for one in optimizers for table in list_states(one) for state in table.values()]
     states = [state for state in states if isinstance(state, dict) and state]
-    if counts := [int(state["step"]) for state in states if _is_number(state.get("step"))]:
-        return max(counts)
-    return None if states or any(map(has_loaded_groups, optimizers)) else 0
-
-
-def _has_new_rates(optimizer: Optimizer) -> bool:
-    """`load_state_dict` replaces the groups, so only a write changes the rate in a recorded group."""
-    return any(_read_rate(group) != rate for group, rate in _RECORDS.get(optimizer, _Record()).rates)
+    counts = [int(state["step"]) for state in states if _is_number(state.get("step"))]
+    is_uncounted = not counts and (states or any(map(has_loaded_groups, optimizers)))
+    records = [_RECORDS.get(one, _Record()) for one in optimizers]
+    return OptimizerUse(
+        steps=None if is_uncounted else max(counts, default=0),
+        trainings=max(record.trainings for record in records),
+        has_default_rates=all(_read_rate(group) == _read_rate(defaults) for group, defaults in groups),
+        # `load_state_dict` replaces the groups, so only a write changes the rate in a recorded group.
+        has_new_rates=any(_read_rate(group) != rate for record in records for group, rate in record.rates),
+    )
 
 
 def _read_rate(settings: dict[str, Any]) -> float | None:

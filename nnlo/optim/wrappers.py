@@ -1,7 +1,6 @@
-"""Optimizers that hold other optimizers, as Lookahead and SAM do.
+"""*Wrappers*: optimizers that hold another optimizer in an attribute, a list or a dict, as Lookahead and SAM do.
 
-A *wrapper* is an optimizer that holds another optimizer in an attribute, a list or a dict, as Lookahead and SAM do. It
-must be a subclass of `torch.optim.Optimizer`, but need not call `Optimizer.__init__`.
+A wrapper must be a subclass of `torch.optim.Optimizer`, but need not call `Optimizer.__init__`.
 
 Checkpoints hold the following state of a wrapper, and your wrapper object gets it back when `fit` returns:
 

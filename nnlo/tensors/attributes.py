@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from operator import methodcaller
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -49,7 +50,6 @@ def follow_attributes(
     """Have these attributes, and no others, count as state for as long as the model lives.
 
     Args:
-        model: The model.
         learnt: The paths of those that go with the weights.
         passing: The paths of those that only this training goes on from, such as a count of its steps.
         constants: The paths of tensors that go with the weights if they change after all, as after a warm-up.
@@ -109,9 +109,8 @@ def read_attributes(model: nn.Module, for_file: bool = False) -> dict[str, Any]:
 
 def reset_constant_attributes(model: nn.Module) -> None:
     """Give the constants their first values. Call this before loading a state that may be older than their change."""
-    write_attributes(
-        model, {ATTRIBUTE_PREFIX + path: one.clone() for path, one in _find_changed_constants(model).items()}
-    )
+    changed = _find_changed_constants(model)
+    write_attributes(model, {ATTRIBUTE_PREFIX + path: first.clone() for path, first in changed.items()})
 
 
 def write_attributes(model: nn.Module, entries: Mapping[str, Any]) -> dict[str, Any]:
@@ -125,7 +124,9 @@ def write_attributes(model: nn.Module, entries: Mapping[str, Any]) -> dict[str, 
         with suppress(KeyError):  # such as one of a loss, when only the model is loaded
             table, name = find_attribute(model, path)
             if name not in MODULE_INTERNALS:
-                table[name] = _place_like(value, table.get(name))
+                if replaced := list_held_tensors(table.get(name)):  # which may be meant to stay on the CPU
+                    value = map_tensors(value, methodcaller("to", replaced[0].device))
+                table[name] = value
                 _FOLLOWED.setdefault(model, _Followed()).paths.setdefault(path, not is_of_loss(path))
     return others
 
@@ -133,10 +134,3 @@ def write_attributes(model: nn.Module, entries: Mapping[str, Any]) -> dict[str, 
 def list_held_tensors(value: Any) -> list[Tensor]:
     """The tensor that an attribute is, or those in its lists, tuples and dicts."""
     return [array for array in list_arrays(value) if isinstance(array, Tensor)]
-
-
-def _place_like(value: Any, own: Any) -> Any:
-    """`value` on the device of the tensors that it replaces, which may be meant to stay on the CPU."""
-    if tensors := list_held_tensors(own):
-        return map_tensors(value, lambda tensor: tensor.to(tensors[0].device))
-    return value

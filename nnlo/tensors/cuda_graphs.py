@@ -22,15 +22,12 @@ _DEFAULT_POOL = (0, 0)
 
 def may_replay_graphs(module: nn.Module) -> bool:
     """Whether a submodule has got another `forward`, as from `make_graphed_callables`, or the process has a graph."""
-    if any(map(_has_replaced_forward, module.modules())):
+    # The graphs of `torch.compile` follow the weights by themselves.
+    owners = (owner for owner in module.modules() if isinstance(vars(owner).get("forward"), FunctionType))
+    if not all(hasattr(owner, COMPILED_MODULE) for owner in owners):
         return True
     if device_of(module).type == "cuda":
         with suppress(RuntimeError):  # only torch's own allocator lists its memory
             segments = torch.cuda.memory_snapshot()  # type: ignore[no-untyped-call]
             return any(tuple(segment["segment_pool_id"]) != _DEFAULT_POOL for segment in segments)
     return False
-
-
-def _has_replaced_forward(owner: nn.Module) -> bool:
-    # The graphs of `torch.compile` follow the weights by themselves.
-    return isinstance(vars(owner).get("forward"), FunctionType) and not hasattr(owner, COMPILED_MODULE)

@@ -89,7 +89,10 @@ class Encoder:
                 return ["dict", [[self.encode(part, parents) for part in item] for item in value.items()]]
             case Tensor(layout=torch.strided, is_quantized=False):
                 content = view_bytes(value.detach().resolve_conj())
-                return ["tensor", [self._store(content), str(value.dtype), list(value.shape)]]
+                mark = DEVICE_MARK if self.marks_devices and not content.is_cpu else ""
+                name = f"{EXTRA_KEY}.{len(self.tensors)}{mark}"
+                self.tensors[name] = content.to("cpu", copy=True)
+                return ["tensor", [name, str(value.dtype), list(value.shape)]]
             case np.ndarray() if value.dtype.kind in "biufc":
                 return ["array", self.encode(torch.from_numpy(value.astype(value.dtype.newbyteorder("="))))]
             case np.ndarray() if value.dtype.kind in "USO":
@@ -113,21 +116,12 @@ class Encoder:
         self.omitted.add(type(value).__name__)
         return ["own", type(value).__name__]
 
-    def _store(self, content: Tensor) -> str:
-        name = f"{EXTRA_KEY}.{len(self.tensors)}"
-        if self.marks_devices and not content.is_cpu:
-            name += DEVICE_MARK
-        self.tensors[name] = content.to("cpu", copy=True)
-        return name
-
 
 @dataclass
 class Decoder:
-    """Decodes the nodes of an `Encoder`.
+    """Decodes the nodes of an `Encoder`, given its `tensors`.
 
-    Attributes:
-        tensors: The encoder's tensors.
-        gives_plain: Whether to give tensors for arrays, dicts for objects and names for functions, as `is_plain` asks.
+    With `gives_plain`, it gives tensors for arrays, dicts for objects and names for functions, as `is_plain` asks.
     """
 
     tensors: Mapping[str, Tensor]
@@ -159,18 +153,6 @@ class Decoder:
                 return torch.device(content)
         if self.gives_plain:
             return self.decode(content[0] if kind in ("scalar", "object") else content)
-        return self._decode_object(kind, content, own)
-
-    def _decode_dict(self, items: list[Any], own: Mapping[Any, Any]) -> Mapping[Any, Any]:
-        own_keys = {repr(Encoder().encode(key)): key for key in own}
-        result = copy.copy(own) if isinstance(own, dict) else {}
-        result.clear()
-        for key_node, node in items:
-            key = self.decode(key_node, own_keys.get(repr(key_node)))
-            result[key] = self.decode(node, own.get(key))
-        return result
-
-    def _decode_object(self, kind: str, content: Any, own: Any) -> Any:
         match kind, content:
             case "array", node:
                 return np.asarray(self.decode(node))
@@ -188,3 +170,12 @@ class Decoder:
                 return own
         name = content[1] if kind == "object" else content
         raise ValueError(f"the file has {name}, the model {type(own).__name__}")
+
+    def _decode_dict(self, items: list[Any], own: Mapping[Any, Any]) -> Mapping[Any, Any]:
+        own_keys = {repr(Encoder().encode(key)): key for key in own}
+        result = copy.copy(own) if isinstance(own, dict) else {}
+        result.clear()
+        for key_node, node in items:
+            key = self.decode(key_node, own_keys.get(repr(key_node)))
+            result[key] = self.decode(node, own.get(key))
+        return result

@@ -77,8 +77,6 @@ class Statistic:
 
     Attributes:
         offset: its start in that section, in elements of `dtype`.
-        size: its number of elements.
-        dtype: its type.
         is_spread: whether it is a variance or a deviation, and so never negative.
     """
 
@@ -200,7 +198,6 @@ class Layout:
         """The layout of a module. Tied tensors appear once; sparse ones and those that never change are left out.
 
         Args:
-            module: the model.
             changes: what its training changes; by default all buffers, and no frozen parameter.
             rename: gives the name that a tensor has in the digest.
 
@@ -214,7 +211,17 @@ class Layout:
         sharded = {name: parameter for name, parameter in module.named_parameters() if is_sharded(parameter)}
         parameters = make_slots((name, as_real(one).shape) for name, one in trained.items() if name not in sharded)
         state = {name: tensor for name, tensor in named_tensors(module).items() if name not in trained}
-        floats, others = _split_state(state, changes, dtype)
+        floats: list[NamedShape] = []
+        others: list[NamedShape] = []  # which are sent as int64
+        for name, tensor in state.items():
+            if name not in changes.changing or tensor.layout is not torch.strided:
+                continue
+            if tensor.dtype == dtype and name not in changes.exact:
+                floats.append((name, tensor.shape))
+            elif _is_integer(tensor):
+                others.append((name, tensor.shape))
+            elif tensor.numel():
+                others.append((name, (math.ceil(tensor.nbytes / torch.int64.itemsize),)))
         mutated = tuple(slot for slot in parameters if slot.name in changes.mutated)
         mutations = [(slot.name, (2, *slot.shape)) for slot in mutated if changes.sends_mutations]
         buffers = make_slots([*floats, *mutations])
@@ -226,7 +233,9 @@ class Layout:
         counter_shapes = tuple(state[name].shape for name, _ in others)
         sent = buffers[len(floats) :]
         layout = cls(dtype, *slots, digest, mutated, sent, parameter_dtype(module), sharded_weights, counter_shapes)
-        shapes |= {name: _describe_form(one) for name, one in constants.items() if is_plain_dense(one)}
+        for name, constant in constants.items():
+            if is_plain_dense(constant):
+                shapes[name] = torch.tensor([*str(constant.dtype).encode(), *constant.shape], device="cpu")
         return replace(layout, shapes_digest=_compute_digest(dtype, slots, constants | shapes, rename))
 
     def describe_loss_buffers(self) -> dict[str, list[Any]]:
@@ -240,9 +249,7 @@ class Layout:
     def apply_mutations(self, vector: Tensor, buffers: Tensor) -> None:
         """Set the elements of `vector` that forward passes have changed to the mean of their new values.
 
-        Args:
-            vector: the weights.
-            buffers: a weighted mean of the workers' float buffers.
+        `buffers` is a weighted mean of the workers' float buffers.
         """
         for slot, mutation in zip(self.mutated, self.mutations, strict=False):
             values, share = mutation.view(buffers)
@@ -264,28 +271,6 @@ def _check_tensors(module: nn.Module, trained: Mapping[str, Tensor]) -> None:
             raise OptionsError(
                 f"'{other}' and '{name}' of the model share memory: to tie them, assign the parameter, not its data"
             )
-
-
-def _split_state(
-    state: Mapping[str, Tensor], changes: StateChanges, dtype: torch.dtype
-) -> tuple[list[NamedShape], list[NamedShape]]:
-    """The tensors that are sent as float buffers, and those that are sent as int64."""
-    floats: list[NamedShape] = []
-    others: list[NamedShape] = []
-    for name, tensor in state.items():
-        if name not in changes.changing or tensor.layout is not torch.strided:
-            continue
-        if tensor.dtype == dtype and name not in changes.exact:
-            floats.append((name, tensor.shape))
-        elif _is_integer(tensor):
-            others.append((name, tensor.shape))
-        elif tensor.numel():
-            others.append((name, (math.ceil(tensor.nbytes / torch.int64.itemsize),)))
-    return floats, others
-
-
-def _describe_form(tensor: Tensor) -> Tensor:
-    return torch.tensor([*str(tensor.dtype).encode(), *tensor.shape], device="cpu")
 
 
 def _is_integer(tensor: Tensor) -> bool:
@@ -329,7 +314,6 @@ class Arena:
     is on a device, the header and the sums are not part of it, but lie in `host_storage`, which otherwise is the same.
 
     Args:
-        layout: the model's layout.
         sums: the number of float64 sums.
         storage: uint8, of as many bytes as `Arena.nbytes` says for the other arguments.
         encoded: the size of compressed data in bytes, which then take the place of `vector`; None without compression.
@@ -447,8 +431,6 @@ class FlatModel:
     A buffer is neither read nor written while it has another shape than in the layout.
 
     Args:
-        module: the model.
-        layout: its layout.
         vector: memory for the parameters, shape (layout.numel,); may be part of an arena.
         buffers: memory for the float buffers; may be part of an arena.
         adopts: the module takes over the values in `vector` instead, for a vector that other ranks use as well.
@@ -484,7 +466,9 @@ class FlatModel:
             parameter = tensors[slot.name]
             view = slot.view(vector) if adopts else slot.view(vector).copy_(as_real(parameter.data))
             if not layout.keeps_addresses and _can_be_view(parameter, view, parameter in self._recurrent):
-                parameter.data = self._attached[parameter] = _with_aligned_offset(view)
+                if view.is_cpu and view.storage_offset() * view.itemsize % PARAMETER_ALIGNMENT:
+                    view = _with_own_storage(view)  # `view_as_complex` refuses an odd offset
+                parameter.data = self._attached[parameter] = view
             else:
                 self._cast[parameter] = view
         release_freed_memory(vector.nbytes)
@@ -670,21 +654,18 @@ class FlatModel:
             with self.lend_buffers(), self._use_spare_memory():
                 yield
         finally:  # a step may be given up, and computed again
-            self._keep_mutations(originals)
-
-    def _keep_mutations(self, originals: list[Tensor]) -> None:
-        for (parameter, view), old, mutation in zip_longest(self._mutated, originals, self._mutations):
-            new = as_real(parameter.data)
-            changed = new != old
-            if mutation is not None:
-                mutation[0].copy_(torch.where(changed, new, mutation[0]))
-                mutation[1].masked_fill_(changed, 1.0)
-            if new.data_ptr() != view.data_ptr():
-                if mutation is None:
+            for (parameter, view), old, mutation in zip_longest(self._mutated, originals, self._mutations):
+                new = as_real(parameter.data)
+                changed = new != old
+                if mutation is not None:
+                    mutation[0].copy_(torch.where(changed, new, mutation[0]))
+                    mutation[1].masked_fill_(changed, 1.0)
+                is_in_vector = new.data_ptr() == view.data_ptr()
+                if mutation is None and not is_in_vector:
                     view.copy_(torch.where(changed, new, view))
-            elif mutation is not None:
-                view.copy_(old)
-        self._attach_mutated()
+                elif mutation is not None and is_in_vector:
+                    view.copy_(old)
+            self._attach_mutated()
 
     def _attach_mutated(self) -> None:
         """Make parameters views of the vector again, after a forward pass has assigned to their `data`."""
@@ -721,13 +702,6 @@ def _can_be_view(parameter: Tensor, view: Tensor, is_recurrent: bool) -> bool:
     if view.is_cpu:
         return _is_aligned(view) or view.dtype is not torch.float64 or view.shape[-1:] != (2,)
     return _is_aligned(view) and parameter.stride() == view.stride() and not is_recurrent
-
-
-def _with_aligned_offset(view: Tensor) -> Tensor:
-    """The same memory, in a storage that begins with it if need be: `view_as_complex` refuses an odd offset."""
-    if view.storage_offset() * view.itemsize % PARAMETER_ALIGNMENT == 0 or not view.is_cpu:
-        return view
-    return _with_own_storage(view)
 
 
 def _with_own_storage(view: Tensor) -> Tensor:

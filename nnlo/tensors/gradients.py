@@ -73,7 +73,13 @@ class GradientVector:
             if index in missing:
                 parameter.grad = None
             elif index in self._sparse:
-                parameter.grad = _to_sparse(self._views[index].to(parameter.dtype), self._sparse[index])
+                # `Tensor.to_sparse` takes far longer, since it sorts an index for each element and not for each row.
+                dense = self._views[index].to(parameter.dtype)
+                is_present = dense.reshape(*dense.shape[: self._sparse[index]], -1).any(-1)
+                parts = (is_present.nonzero().T.contiguous(), dense[is_present])
+                parameter.grad = torch.sparse_coo_tensor(
+                    *parts, dense.shape, device=dense.device, is_coalesced=True, check_invariants=False
+                )
             else:
                 gradient = parameter.grad
                 if gradient is None:
@@ -81,12 +87,3 @@ class GradientVector:
                 views.append(self._views[index])
                 gradients.append(as_real(gradient) if self._has_complex else gradient)
         copy_all(gradients, views)
-
-
-def _to_sparse(dense: Tensor, sparse_dim: int) -> Tensor:
-    """As `Tensor.to_sparse`, which takes far longer, since it sorts an index for each element and not for each row."""
-    is_present = dense.reshape(*dense.shape[:sparse_dim], -1).any(-1)
-    indices = is_present.nonzero().T.contiguous()
-    return torch.sparse_coo_tensor(
-        indices, dense[is_present], dense.shape, device=dense.device, is_coalesced=True, check_invariants=False
-    )

@@ -11,10 +11,8 @@ from nnlo.torch_compat import accumulation_hooks, backward_hooks, module_hooks
 
 def list_hook_tables(module: nn.Module, recurse: bool = True) -> list[dict[int, Any]]:
     """The dicts with the forward and backward hooks of a module and its parameters, by the ids of the hooks."""
-    tables = []
     parts = module.modules() if recurse else [module]
-    for part in parts:
-        tables += module_hooks(part)
+    tables = [table for part in parts for table in module_hooks(part)]
     for parameter in module.parameters(recurse):
         tables += [backward_hooks(parameter) or {}, accumulation_hooks(parameter) or {}]
     return tables

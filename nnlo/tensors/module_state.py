@@ -89,15 +89,11 @@ def load_state_dict(model: nn.Module, state: Mapping[str, Any]) -> None:
         try:
             part.load_state_dict(copy(loaded))
         except RuntimeError:
-            if not (loaded.keys() >= own.keys() and _load_partly(part, loaded)):
-                raise
+            with suppress(TypeError, AttributeError):  # an override may take no `strict`, and return nothing
+                if loaded.keys() >= own.keys() and not part.load_state_dict(loaded, strict=False).unexpected_keys:
+                    continue
+            raise
     refresh_pruned_weights(model)
-
-
-def _load_partly(model: nn.Module, state: Mapping[str, Any]) -> bool:
-    with suppress(TypeError, AttributeError):  # an override may take no `strict`, and return nothing
-        return not model.load_state_dict(state, strict=False).unexpected_keys
-    return False
 
 
 def _name_tensors(model: nn.Module) -> dict[str, Tensor]:
@@ -277,7 +273,12 @@ class ModelSnapshot:
         self._classes = {module: type(module) for module in model.modules()}
         # A parametrized module has a class of its own, with a property for each such tensor.
         self._members = {type(module): dict(vars(type(module))) for module in filter(is_parametrized, self._classes)}
-        self._containers = [(one, copy(one)) for module in self._classes for one in _list_containers(module)]
+        self._containers: list[tuple[Any, Any]] = []  # with the flags, and the tables of tensors, submodules and hooks
+        for module in self._classes:
+            values = [vars(module), *vars(module).values()]
+            settings = [one for one in values if is_dataclass(type(one)) or type(one) is SimpleNamespace]
+            values += [getattr(one, "__dict__", None) for one in settings]
+            self._containers += [(one, copy(one)) for one in values if type(one) in (list, set, dict, OrderedDict)]
         self._parts = (*model.modules(), *model.parameters())
         self._places = {place: tensor for place, tensor in list_places(model) if not is_lazy(tensor)}
         self._memory = {tensor: local_part(tensor) for tensor in self._places.values()}
@@ -323,11 +324,3 @@ class ModelSnapshot:
                     data.copy_(self._values[tensor])
             if tensor.layout in (torch.strided, torch.sparse_coo) and not is_sharded(tensor):
                 tensor.data = data  # last, since `copy_` gives a sparse tensor new memory
-
-
-def _list_containers(module: nn.Module) -> list[Any]:
-    """Where a module keeps its flags, and its tables of tensors, submodules and hooks."""
-    values = [vars(module), *vars(module).values()]
-    settings = [one for one in values if is_dataclass(type(one)) or type(one) is SimpleNamespace]
-    values += [getattr(one, "__dict__", None) for one in settings]
-    return [value for value in values if type(value) in (list, set, dict, OrderedDict)]

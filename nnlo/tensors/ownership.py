@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -54,7 +54,9 @@ class BorrowedModel:
         returned |= {id(tensor): tensor for tensor in returned.values()}
         replace_attribute_tensors(self.module, bring_home)
         if has_moved and not has_shards(self.module):
-            _convert_own_state(self.module, bring_home)
+            for owner in self.module.modules():  # a metric of torchmetrics extends `Module.to` to note its device
+                if conversion_method(type(owner)) is not conversion_method(nn.Module):
+                    conversion_method(owner)(bring_home)
             announce_device(self.module, self._device)
         for owner, training in self._modes:
             owner.training = training
@@ -85,13 +87,6 @@ def _move_new_tensor(tensor: Tensor, device: torch.device) -> Tensor:
         tensor.grad = None
         tensor.data = tensor.data.to(device)
     return tensor
-
-
-def _convert_own_state(module: nn.Module, convert: Callable[[Tensor], Tensor]) -> None:
-    """Have submodules that extend `Module.to` follow a move. A metric of torchmetrics notes its device there."""
-    for owner in module.modules():
-        if conversion_method(type(owner)) is not conversion_method(nn.Module):
-            conversion_method(owner)(convert)
 
 
 class _Home:

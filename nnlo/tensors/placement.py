@@ -81,11 +81,10 @@ class _CopyingTo(TorchFunctionMode):
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
-        if func not in (Tensor.__deepcopy__, Tensor.clone):
+        is_copy = func in (Tensor.__deepcopy__, Tensor.clone)
+        if not is_copy or (args[0].is_cpu and self._device == HOST and args[0].is_leaf):
             return func(*args, **kwargs or {})
         tensor = args[0]
-        if tensor.is_cpu and self._device == HOST and tensor.is_leaf:
-            return func(*args, **kwargs or {})
         self.has_moved |= tensor.device != self._device
         copied = tensor.detach().to(self._device, supported_dtype(tensor.dtype, self._device), copy=True)
         if self._remembers and tensor.is_cpu:
@@ -153,7 +152,12 @@ def move_module(module: nn.Module, device: torch.device) -> nn.Module:
         if id(old) in moved and new is not moved[id(old)]:
             setattr(owner, name, moved[id(old)])
         elif moved.setdefault(id(old), new) is not old:
-            _take_over(new, old)
+            # torch makes new parameters on devices whose tensors it cannot exchange with the CPU's.
+            vars(new).update(vars(old))
+            for hook in (backward_hooks(old) or {}).values():
+                new.register_hook(hook)
+            for hook in (accumulation_hooks(old) or {}).values():
+                new.register_post_accumulate_grad_hook(hook)
     replace_attribute_tensors(module, lambda tensor: moved.get(id(tensor), tensor))
     announce_device(module, device)
     return module
@@ -191,15 +195,6 @@ def list_attribute_tensors(module: nn.Module) -> list[Tensor]:
 def move_attributes(module: nn.Module, device: torch.device) -> None:
     """Move the tensors that submodules hold without having registered them."""
     replace_attribute_tensors(module, lambda tensor: tensor.to(device))
-
-
-def _take_over(new: Tensor, old: Tensor) -> None:
-    """torch makes new parameters on devices whose tensors it cannot exchange with the CPU's."""
-    vars(new).update(vars(old))
-    for hook in (backward_hooks(old) or {}).values():
-        new.register_hook(hook)  # type: ignore[no-untyped-call]
-    for hook in (accumulation_hooks(old) or {}).values():
-        new.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
 
 
 def replace_attribute_tensors(module: nn.Module, function: Callable[[Tensor], Tensor]) -> None:

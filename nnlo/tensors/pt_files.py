@@ -8,8 +8,7 @@ defines, are always stored in the plain form.
 from __future__ import annotations
 
 import pickle
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -57,17 +56,6 @@ def _is_torch_safe() -> bool:
     return not TorchVersion(torch.__version__) < f"{SAFE_TORCH}.0"
 
 
-def _refuse_unsafe_torch(path: Path) -> None:
-    """Raise DataError if the installed torch could run code from this file."""
-    if not _is_torch_safe():
-        twin = path.with_suffix(".safetensors")
-        other_way = f"give '{twin}', or " if twin.is_file() else ""
-        raise DataError(
-            f"'{path}' is not loaded, since torch {torch.__version__} could run code from it: {other_way}install "
-            f"torch {SAFE_TORCH} or later"
-        )
-
-
 def choose_readable(path: Path) -> Path:
     """Which of its own weights nnlo reads: the .pt file `path`, or its .safetensors twin if torch is too old."""
     return path if _is_torch_safe() else path.with_suffix(".safetensors")
@@ -79,8 +67,13 @@ def read_pt(file: Path | BinaryIO, mmap: bool = False) -> Any:
     Such objects are not built: `load_stored_state` restores them from the metadata. Raises DataError for a path if
     torch is too old.
     """
-    if isinstance(file, Path):
-        _refuse_unsafe_torch(file)
+    if isinstance(file, Path) and not _is_torch_safe():
+        twin = file.with_suffix(".safetensors")
+        other_way = f"give '{twin}', or " if twin.is_file() else ""
+        raise DataError(
+            f"'{file}' is not loaded, since torch {torch.__version__} could run code from it: {other_way}install "
+            f"torch {SAFE_TORCH} or later"
+        )
     try:
         return torch.load(file, map_location="cpu", weights_only=True, mmap=mmap)
     except pickle.UnpicklingError:
@@ -93,12 +86,23 @@ def read_pt(file: Path | BinaryIO, mmap: bool = False) -> Any:
 
 def read_with_placeholders(file: Path | BinaryIO, mmap: bool = False) -> Any:
     """`torch.load(weights_only=True)` with placeholders for the classes and functions that torch does not allow."""
-    with _without_allowed_objects():
+    # The user's allow-list is suspended, apart from kinds of tensors: a real object may refuse placeholders as parts.
+    allowed = serialization.get_safe_globals()
+    serialization.clear_safe_globals()
+    try:
+        serialization.add_safe_globals(list(filter(_builds_tensors, allowed)))
         names = serialization.get_unsafe_globals_in_checkpoint(_rewind(file))
         harmless = {"pickle.loads": _keep_pickled, "builtins.bytes": _make_empty_bytes}
         substitutes: list[Any] = [(harmless.get(name, _Placeholder), name) for name in names]
         with serialization.safe_globals(substitutes):
             return torch.load(_rewind(file), map_location="cpu", weights_only=True, mmap=mmap)
+    finally:
+        serialization.add_safe_globals(allowed)
+
+
+def _builds_tensors(item: Any) -> bool:
+    is_torchs = str(getattr(item, "__module__", "")).startswith("torch")
+    return is_torchs or (isinstance(item, type) and issubclass(item, Tensor))
 
 
 def _keep_pickled(content: bytes) -> PickledEntry:
@@ -114,20 +118,3 @@ def _rewind(file: Path | BinaryIO) -> Path | BinaryIO:
     if not isinstance(file, Path):
         file.seek(0)
     return file
-
-
-@contextmanager
-def _without_allowed_objects() -> Iterator[None]:
-    """Suspend the user's allow-list, apart from kinds of tensors: a real object may refuse placeholders as parts."""
-    allowed = serialization.get_safe_globals()
-    serialization.clear_safe_globals()
-    try:
-        serialization.add_safe_globals(list(filter(_builds_tensors, allowed)))
-        yield
-    finally:
-        serialization.add_safe_globals(allowed)
-
-
-def _builds_tensors(item: Any) -> bool:
-    is_torchs = str(getattr(item, "__module__", "")).startswith("torch")
-    return is_torchs or (isinstance(item, type) and issubclass(item, Tensor))

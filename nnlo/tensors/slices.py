@@ -76,7 +76,6 @@ def split_layout(layout: Layout, count: int, keeps_tensors: bool, runs: Iterable
     """Divide a layout into slices, none of them empty.
 
     Args:
-        layout: the layout.
         count: the number of slices; there are fewer if the layout does not allow so many.
         keeps_tensors: whether slices end only where parameters do.
         runs: where the ranges begin that an optimizer steps one by one; a border is aligned within its range.

@@ -10,7 +10,7 @@ A batch that a loader has assembled in a pinned `HostBlock` is uploaded from the
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
@@ -46,7 +46,6 @@ class HostBlock:
     Whoever fills the block must not write to it again while it `is_being_uploaded`.
 
     Attributes:
-        memory: The bytes.
         arrivals: The events that follow its uploads.
     """
 
@@ -62,11 +61,6 @@ class HostBlock:
         """Whether the device may still read the block. This never waits."""
         self.arrivals = [arrival for arrival in self.arrivals if not arrival.query()]
         return bool(self.arrivals)
-
-    def view_like(self, tensor: Tensor) -> Tensor:
-        """A tensor in this block, as a view of `memory`, by which torch's allocator knows what an upload reads."""
-        storage = self.memory.untyped_storage()
-        return tensor.new_empty(0).set_(storage, tensor.storage_offset(), tensor.shape, tensor.stride())
 
 
 #: The pinned blocks by their addresses, by which the block of any view is found.
@@ -147,13 +141,12 @@ class Staging:
         stream.wait_stream(self._module.current_stream(self.device))
         with self._module.stream(stream):
             for target, values in pieces:
-                pinned = self._take_piece(values.nbytes).view(values.dtype)
+                spare = self._spare_pieces[values.nbytes]
+                if not spare:
+                    spare.append(torch.empty(values.nbytes, dtype=torch.uint8, device="cpu").pin_memory())
+                pinned = spare.pop().view(values.dtype)
                 pinned.copy_(values, non_blocking=True)
                 self._downloads.append(_Download(target, values, pinned, stream.record_event()))
-
-    def _take_piece(self, nbytes: int) -> Tensor:
-        spare = self._spare_pieces[nbytes]
-        return spare.pop() if spare else torch.empty(nbytes, dtype=torch.uint8, device="cpu").pin_memory()
 
     @property
     def started_downloads(self) -> int:
@@ -185,22 +178,20 @@ class Staging:
             self.prepare_wait()()
             while self._downloads:
                 self._complete_oldest()
-        else:
-            self._copy_in_order(self._downloads)
-            self._finished_downloads += len(self._downloads)
-            self._downloads.clear()
-
-    def _copy_in_order(self, downloads: Sequence[_Download]) -> None:
-        """Without streams, copies end in the order of their calls, so only the last one has to block."""
+            return
+        downloads = self._downloads
         arrived = [
             target if target.dtype == source.dtype else torch.empty(source.shape, dtype=source.dtype, device="cpu")
             for target, source, _, _ in downloads
         ]
+        # Without streams, copies end in the order of their calls, so only the last one has to block.
         for values, download in zip(arrived, downloads, strict=True):
             values.copy_(download.source, non_blocking=download is not downloads[-1])
         for values, download in zip(arrived, downloads, strict=True):
             download.target.copy_(values)
         self._release_sources()
+        self._finished_downloads += len(downloads)
+        downloads.clear()
 
     def download(self, *pairs: tuple[Tensor, Tensor]) -> None:
         """Copy the second tensor of each pair to the first, and finish all downloads."""
@@ -225,7 +216,9 @@ class Staging:
             source = part if part.stride() == moved.stride() else part.contiguous()
             if block := _PINNED_BLOCKS.get(source.untyped_storage().data_ptr()):
                 blocks.append(block)
-                self._start_upload(moved, block.view_like(source), may_change=False)
+                # By a view of the block's own storage, torch's allocator knows what the upload reads.
+                place = (block.memory.untyped_storage(), source.storage_offset(), source.shape, source.stride())
+                self._start_upload(moved, source.new_empty(0).set_(*place), may_change=False)
             else:
                 self._start_upload(moved, source, may_change)
             tensors.append(remember_host_values(moved, part) if remembers else moved)
@@ -248,15 +241,11 @@ class Staging:
                 tensor.record_stream(stream)  # else the side stream could reuse its memory too early
                 self._bytes_since_mark += tensor.nbytes
             if self._bytes_since_mark >= _BYTES_AHEAD:
-                self._keep_pace(stream)
+                if self._last_mark is not None:
+                    self._last_mark.synchronize()  # the device does not idle, since at least a step lies behind it
+                self._last_mark = stream.record_event()
+                self._bytes_since_mark = 0
         return to_device(staged.batch, self.device, non_blocking=self.has_streams)
-
-    def _keep_pace(self, stream: Any) -> None:
-        """Wait until the device has come to the last mark. It does not idle, since at least a step lies behind that."""
-        if self._last_mark is not None:
-            self._last_mark.synchronize()
-        self._last_mark = stream.record_event()
-        self._bytes_since_mark = 0
 
 
 def _copy_on_host(target: Tensor, source: Tensor) -> None:

@@ -74,11 +74,7 @@ class SameNumbers:
 class RepeatedNumbers(SameNumbers):
     """Seeds `same_random` during gradient accumulation: after `restart`, each micro-batch gets the same numbers.
 
-    Args:
-        is_fixed: Whether `seed` is to be the same on all workers, instead of drawn by this worker.
-
-    Attributes:
-        seed: The base from which each micro-batch's own seed is derived.
+    Each micro-batch's own seed is derived from `seed`. That is the same on all workers if it `is_fixed`.
     """
 
     def __init__(self, is_fixed: bool) -> None:

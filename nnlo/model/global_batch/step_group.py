@@ -72,8 +72,7 @@ class GatherContext:
 class GatherCalls(GatherContext):
     """Counts `nnlo.gather` calls in a trial step. Each returns its input, or with `doubled` so many samples twice.
 
-    Attributes:
-        has_outputs: Whether a call has got a tensor with a gradient.
+    `has_outputs` tells whether a call has got a tensor with a gradient.
     """
 
     def __init__(self, doubled: int = 0) -> None:

@@ -32,8 +32,7 @@ class CrossEntropyCall(NamedTuple):
 class TargetRecorder(TorchFunctionMode):
     """Records the `calls` of torch's cross entropy with class numbers.
 
-    Attributes:
-        has_ctc_mean: Whether torch's CTC loss has taken its mean, which is one over samples whatever their labels.
+    `has_ctc_mean` tells whether torch's CTC loss has taken its mean, which is one over samples whatever their labels.
     """
 
     def __init__(self) -> None:

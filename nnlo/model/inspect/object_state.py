@@ -77,12 +77,14 @@ class ObjectState:
                 self._undo.append(partial(value.requires_grad_, value.requires_grad))
             if value.requires_grad or not isinstance(value, nn.Parameter):  # frozen weights do not change
                 self._undo.append(partial(_restore_tensor, value, value.detach().to("cpu", copy=True)))
-        elif isinstance(value, torch.Generator | np.random.RandomState):
+        elif isinstance(value, torch.Generator):
             self._undo.append(partial(value.set_state, value.get_state()))
         elif isinstance(value, np.random.Generator):
             self._undo.append(partial(setattr, value.bit_generator, "state", value.bit_generator.state))
         elif isinstance(value, random.Random) and not isinstance(value, random.SystemRandom):
             self._undo.append(partial(value.setstate, value.getstate()))
+        elif isinstance(value, np.random.RandomState):
+            self._undo.append(partial(value.set_state, value.get_state()))
         elif type(value) is np.ndarray and value.flags.writeable:
             self._undo.append(partial(np.copyto, value, value.copy()))
         elif isinstance(value, dict):

@@ -125,11 +125,11 @@ def _list_variables(holder: type | ModuleType) -> dict[str, Any]:
     else:
         scopes = [vars(holder)] if is_users(holder.__name__) else []
     variables = {name: item for scope in scopes for name, item in scope.items() if name[:2] != "__"}
-    return {
-        name: item
-        for name, item in variables.items()
-        if not callable(item) and (is_plain(item) or isinstance(item, (dict, Tensor)) or is_holder(item))
-    }
+    return {name: item for name, item in variables.items() if not callable(item) and _is_setting(item)}
+
+
+def _is_setting(variable: Any) -> bool:
+    return is_plain(variable) or isinstance(variable, (dict, Tensor)) or is_holder(variable)
 
 
 def find_setting(roots: Mapping[str, Any], path: str) -> tuple[Any, Any, Any]:

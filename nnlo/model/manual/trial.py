@@ -47,9 +47,7 @@ class TrialStep:
 
     It leaves no gradients. Where these are disabled, as in validation, it leaves no other trace either.
 
-    Attributes:
-        function: The manual step.
-        create_optimizers: Creates its third argument for a model.
+    `create_optimizers` makes the third argument of `function` for a model.
     """
 
     function: Callable[[Any, Any, Any], Any]

@@ -61,8 +61,7 @@ def compare_values(function: Function, output: Tensors, target: Tensors) -> Any:
 class SklearnScore(ClassScore):
     """A metric for classification, which gets the predicted classes or the probabilities, as its signature asks.
 
-    Raises:
-        OptionsError: If `function` takes neither.
+    Raises OptionsError if `function` takes neither.
     """
 
     def __init__(self, function: Function, threshold: float, is_multilabel: bool) -> None:

@@ -142,37 +142,28 @@ class Joining:
         """
         first_column = len(tensors) - self.columns
         rows = iter(tensors[:first_column])
-        lists = self._unpack(tensors[first_column:])
-        for place, items in lists.items():
-            if len(items) == len(order):
-                lists[place] = [items[number] for number in order]
+        flat = {
+            column: iter(torch.split(joined, [math.prod(slot.shape) for slot in slots]))
+            for (column, slots), joined in zip(self._columns.items(), tensors[first_column:], strict=True)
+        }
+
+        def read_items(outline: Outline, place: Place) -> Any:
+            pickled = outline.lists[place].pickled
+            assert isinstance(pickled, bytes)
+            slots = (slot for slot in outline.slots if slot.place[: len(place)] == place)
+            # autograd lets nobody write to the views that `split` makes.
+            own = (next(flat[self._find_column(slot)]).view(slot.shape).clone() for slot in slots)
+            return map_leaves(pickle.loads(pickled), lambda part: part is Hole.TENSOR, lambda _: next(own))
+
+        lists = {}
+        for place in self._lists:
+            items = [item for outline in self._outlines for item in read_items(outline, place)]
+            lists[place] = [items[number] for number in order] if len(items) == len(order) else items
         return _replace(value, lists, lambda tensor: next(rows) if tensor.dim() else tensor)
 
     def drop_items(self, value: Any) -> Any:
         """The structure of a part's `value`, with empty lists in the places of those that hold samples."""
         return _replace(value, {place: [] for place in self._lists}, lambda tensor: tensor)
-
-    def _unpack(self, columns: Sequence[Tensor]) -> dict[Place, list[Any]]:
-        """The items of all samples, for each list that holds samples."""
-        flat = {
-            column: iter(torch.split(joined, [math.prod(slot.shape) for slot in slots]))
-            for (column, slots), joined in zip(self._columns.items(), columns, strict=True)
-        }
-
-        def take_tensors(outline: Outline, place: Place) -> Iterator[Tensor]:
-            for slot in outline.slots:
-                if slot.place[: len(place)] == place:  # autograd lets nobody write to the views that `split` makes
-                    yield next(flat[self._find_column(slot)]).view(slot.shape).clone()
-
-        def read_items(outline: Outline, place: Place) -> Any:
-            pickled = outline.lists[place].pickled
-            assert isinstance(pickled, bytes)
-            tensors = take_tensors(outline, place)
-            return map_leaves(pickle.loads(pickled), lambda part: part is Hole.TENSOR, lambda _: next(tensors))
-
-        return {
-            place: [item for outline in self._outlines for item in read_items(outline, place)] for place in self._lists
-        }
 
 
 def _replace(value: Any, lists: dict[Place, list[Any]], function: Callable[[Tensor], Tensor], place: Place = ()) -> Any:

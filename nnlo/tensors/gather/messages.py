@@ -50,8 +50,6 @@ class _Head(NamedTuple):
 
     Attributes:
         data: Its bytes, which the pickled outlines follow.
-        counts: As in `Message`.
-        needs_gradients: As in `Message`.
         entries: For each tensor, the way in which it travels, its type and shape, and where its raw bytes begin.
         pickled_bytes: The length of the pickled outlines and irregular tensors.
         nbytes: The length of the whole message.

@@ -53,10 +53,6 @@ class Slot(NamedTuple):
     requires_grad: bool
     device: str
 
-    @classmethod
-    def of(cls, place: Place, tensor: Tensor) -> Slot:
-        return cls(place, tensor.dtype, tuple(tensor.shape), tensor.requires_grad, tensor.device.type)
-
 
 class Item(NamedTuple):
     """What an item of a list shows about whether it is a sample or a field.
@@ -81,7 +77,6 @@ class ListFacts(NamedTuple):
     """One worker's view of a `PerSample`, or of a list or a tuple of strings with as many items as it has samples.
 
     Attributes:
-        container: Its class.
         key: What the list has in common with that of the same gather for another batch.
         values: A checksum of its strings and numbers, except those in inner lists with an item for each sample.
         items: What each item shows.
@@ -125,7 +120,6 @@ class Piece:
     """A structure that holds the samples of one worker or one micro-batch, taken apart in one walk.
 
     Args:
-        value: The structure.
         sizes: The number of its samples; several numbers if the script holds batches of several loaders.
         memory: Gives and gets what is known about lists.
 
@@ -152,7 +146,9 @@ class Piece:
         return [tensor for tensor in self.tensors if tensor.dim()]
 
     def outline(self) -> Outline:
-        return Outline(list(map(Slot.of, self.places, self.tensors)), self.lists)
+        pairs = zip(self.places, self.tensors, strict=True)
+        slots = [Slot(place, one.dtype, tuple(one.shape), one.requires_grad, one.device.type) for place, one in pairs]
+        return Outline(slots, self.lists)
 
     def _walk(self, place: Place, value: Any) -> list[Leaf]:
         children = None if isinstance(value, Tensor | str | Number) else list_children(value)
@@ -178,12 +174,16 @@ class Piece:
             self.memory.fields.add((key, len(items)))
             return
         values = [leaf for where, leaf in leaves if np.isscalar(leaf) and not find_list(where, self.lists)]
+        try:
+            pickled: bytes | str = pickle.dumps(map_tensors(list(items), lambda _: Hole.TENSOR))
+        except Exception as error:  # which is harmless if the list turns out to hold fields
+            pickled = describe_error(error)
         self.lists[place] = ListFacts(
             container,
             key,
             zlib.crc32(repr(values).encode()) if values else 0,
             [self._describe_item(*pair, len(items)) for pair in zip(items, by_item, strict=True)],
-            _pickle(items),
+            pickled,
             was_fields=(key, len(items)) in self.memory.fields,
             was_samples=key in self.memory.samples,
             has_names=all(isinstance(item, str) for item in items) and 1 < len(set(items)) == len(items),
@@ -250,10 +250,3 @@ def find_list(place: Place, lists: Collection[Place]) -> list[Place]:
 
 def _select_tensors(leaves: list[Leaf]) -> list[tuple[Place, Tensor]]:
     return [(place, leaf) for place, leaf in leaves if isinstance(leaf, Tensor)]
-
-
-def _pickle(items: Sequence[Any]) -> bytes | str:
-    try:
-        return pickle.dumps(map_tensors(list(items), lambda _: Hole.TENSOR))
-    except Exception as error:  # which is harmless if the list turns out to hold fields
-        return describe_error(error)

@@ -49,10 +49,10 @@ def _read_items(by_part: _Items, have_other_values: bool) -> Holds:
     if any(len(own) != samples for own in by_part):
         return Holds.SAMPLES
 
-    items = _list_present(by_part)
+    items = [item for own in by_part for item in own if item.kind is not None]  # neither empty nor None
     has_tensors = any(item.forms for own in by_part for item in own)
     have_rows = all(item.has_rows for item in items)
-    if not _are_alike(items) and (has_tensors or have_rows):
+    if len({item.kind for item in items}) > 1 and (has_tensors or have_rows):  # samples mostly have one kind
         return Holds.FIELDS
     if have_other_values and not (have_rows and samples > 1):
         return Holds.SAMPLES
@@ -66,8 +66,12 @@ def _read_items(by_part: _Items, have_other_values: bool) -> Holds:
 def _read_shapes(by_part: _Items, have_rows: bool) -> Holds:
     """The reading of a list of like items with tensors. `have_rows` says that each has a row for each sample."""
     samples = len(by_part[0])
-    widths = [tuple(map(_describe_widths, own)) for own in by_part]
-    are_even = _are_even(by_part)
+
+    def describe_widths(item: Item) -> tuple[object, ...]:
+        return tuple((dtype, len(shape), shape[1:]) for dtype, shape in item.forms)
+
+    widths = [tuple(map(describe_widths, own)) for own in by_part]
+    are_even = all(item.forms == own[0].forms for own in by_part for item in own)  # within each part
     if len(set(widths)) > 1:
         # Fields cannot be joined then. If each part has padded them by itself, the error about their shapes is due.
         return Holds.FIELDS if have_rows and are_even and samples > 1 else Holds.SAMPLES
@@ -77,21 +81,6 @@ def _read_shapes(by_part: _Items, have_rows: bool) -> Holds:
     if is_ragged and len(set(widths[0])) == 1 and not (_have_rows_by_sample(by_part) or _divide_samples(by_part)):
         return Holds.SAMPLES
     return Holds.EITHER
-
-
-def _list_present(by_part: _Items) -> list[Item]:
-    """The items of all parts that are neither empty nor None."""
-    return [item for own in by_part for item in own if item.kind is not None]
-
-
-def _are_alike(items: Sequence[Item]) -> bool:
-    """Whether these items have one kind, as the samples of a dataset mostly do."""
-    return len({item.kind for item in items}) <= 1
-
-
-def _are_even(by_part: _Items) -> bool:
-    """Whether the items within each part have the same shapes."""
-    return all(item.forms == own[0].forms for own in by_part for item in own)
 
 
 def _have_rows_by_sample(by_part: _Items) -> bool:
@@ -106,8 +95,3 @@ def _divide_samples(by_part: _Items) -> bool:
     if not all(item.is_tensor and item.forms[0][1] for own in by_part for item in own):
         return False
     return all(sum(shape[0] for item in own for _, shape in item.forms) == len(own) for own in by_part)
-
-
-def _describe_widths(item: Item) -> tuple[object, ...]:
-    """What the tensors of a field have in common on all workers."""
-    return tuple((dtype, len(shape), shape[1:]) for dtype, shape in item.forms)

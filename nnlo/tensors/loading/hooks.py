@@ -97,7 +97,6 @@ def run_load_hooks(model: nn.Module, saved: SavedEntries | None = None, kept: Co
     persistent buffer, a dtype or a submodule, all their effects are undone. `requires_grad` and `training` always stay.
 
     Args:
-        model: The model.
         saved: The result of `describe_entries` from the time when the tensors were saved.
         kept: The names of further buffers that keep their values. The hooks may compute the other ones anew.
     """

@@ -16,9 +16,8 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from nnlo.tensors.module_state import load_state_dict, write_tensors
-from nnlo.tensors.named import find_owner, list_persistent_buffers
+from nnlo.tensors.named import find_owner, list_persistent_buffers, uncompiled
 from nnlo.tensors.placement import device_of
-from nnlo.torch_compat import COMPILED_MODULE
 
 #: The entry of a provenance that names the new buffers.
 NEW_BUFFERS_KEY = "new_buffers"
@@ -28,26 +27,22 @@ _BUILT_SHAPES: WeakKeyDictionary[nn.Module, dict[str, torch.Size | None]] = Weak
 
 def note_built_buffers(model: nn.Module) -> None:
     """Note the buffers of a model before it trains or loads weights. Later calls change nothing."""
-    _BUILT_SHAPES.setdefault(_unwrap(model), _list_shapes(model))
+    _BUILT_SHAPES.setdefault(uncompiled(model), _list_shapes(model))
 
 
 def note_copy(model: nn.Module, copy: nn.Module) -> None:
     """Let a copy of the model have the same new buffers."""
     note_built_buffers(model)
-    _BUILT_SHAPES[_unwrap(copy)] = _BUILT_SHAPES[_unwrap(model)]
+    _BUILT_SHAPES[uncompiled(copy)] = _BUILT_SHAPES[uncompiled(model)]
 
 
 def list_new_buffers(model: nn.Module) -> list[str]:
     """The names of the buffers that have been created or resized since `note_built_buffers`."""
-    built = _BUILT_SHAPES.get(_unwrap(model))
+    built = _BUILT_SHAPES.get(uncompiled(model))
     if built is None:
         return []
     shapes = _list_shapes(model)
     return [name for name in shapes if name not in built or built[name] not in (None, shapes[name])]
-
-
-def _unwrap(model: nn.Module) -> nn.Module:
-    return getattr(model, COMPILED_MODULE, model)
 
 
 def _list_shapes(model: nn.Module) -> dict[str, torch.Size | None]:
