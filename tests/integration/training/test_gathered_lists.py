@@ -143,9 +143,9 @@ class TwoOutputs(nn.Sequential):
         return [super().forward(x), super().forward(x.flip(1))]
 
 
-@pytest.mark.parametrize(("size", "warnings"), [(4, 1), (8, 0)])
+@pytest.mark.parametrize("size", [4, 8])
 @pytest.mark.parametrize("way", ["step", "loss"])
-def test_a_list_of_fields_stays_one_in_parts_of_as_many_samples(way, size, warnings, caplog):
+def test_a_list_of_fields_stays_one_in_parts_of_as_many_samples(way, size, caplog):
     def loss(outputs, labels):
         first, second = outputs
         return dice(first, labels) * dice(second, labels)
@@ -156,4 +156,4 @@ def test_a_list_of_fields_stays_one_in_parts_of_as_many_samples(way, size, warni
     fit(2, model, loader, **options if way == "step" else {"loss": loss})
     train_plainly(plain, loss, loader)
     assert_same_model(model, plain)
-    assert caplog.text.count("nnlo.PerSample") == warnings
+    assert "PerSample" not in caplog.text
