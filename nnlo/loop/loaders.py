@@ -147,7 +147,7 @@ class Fetcher:
         status: What `nnlo.evaluate` and `nnlo.predict` know of the run.
         first: The first loader that is prepared to train on.
         splitter: Cuts each global batch into the workers' slices, with `split_batches`; else None.
-        gathered_lists: What is known of the lists that the script gathers.
+        gathered_lists: What is known of the lists that the script gathers, which may be those of its batches.
         has_own_collation: Whether the user's code makes the batches of some loader that may be trained on.
         on_part: Called before the script gets slices of batches, with an ExitStack that closes after their use.
     """
@@ -225,7 +225,14 @@ class Fetcher:
 
     # The current batch.
 
-    def watch_time_axis(self, part: Any, rows: int) -> None:
+    def note_drawn_part(self, part: Any, samples: int) -> None:
+        """Record a local batch of `Run.split`, whose lists no loader has stacked, for later gathers."""
+        batches = self.gathered_lists.batches
+        batches.stacks = False
+        batches.note(part, samples)
+        self._watch_time_axis(part, samples)
+
+    def _watch_time_axis(self, part: Any, rows: int) -> None:
         """Until the first step, refuse a slice of a collated batch if the models read its first axis as the time."""
         self._has_stepped |= self._progress.micro_steps > 0
         if self._has_stepped:
@@ -452,10 +459,12 @@ class Fetcher:
             if taken is not None:
                 batch, metadata = taken
                 if iterator.shard.cuts_rows:
-                    self.watch_time_axis(batch, metadata.samples)
+                    self._watch_time_axis(batch, metadata.samples)
                 batch = self._upload(batch, iterator)
                 entry = iterator.source.last_batch = self._iterators.append(iterator.queue, batch, metadata)
                 entry.yielded = batch if iterator.source.trains is not False and torch.is_grad_enabled() else None
+                self.gathered_lists.batches.stacks = iterator.source.stacks
+                self.gathered_lists.batches.note(batch, entry.size)
                 if metadata.micro_batches:
                     micro_batches = CollatedMicroBatches(metadata.micro_batches, metadata.micro_rows)
                     entry.collate = partial(self._upload, micro_batches, iterator)

@@ -15,7 +15,7 @@ from torch import nn
 
 from nnlo.data.base import Data
 from nnlo.data.datasets.seeded_order import with_seeded_order
-from nnlo.data.datasets.wrappers import DatasetData
+from nnlo.data.datasets.wrappers import DatasetData, has_lists_of_fields
 from nnlo.data.h5 import H5Data
 from nnlo.data.lists import FileList
 from nnlo.data.partition import DataSplit
@@ -179,7 +179,7 @@ def with_micro_batches(loss: Loss, most: int, data: Data) -> Loss:
     from nnlo.model.micro_batches.merged import run_merged
     from nnlo.tensors.gather.parts import ListMemory
 
-    cutter = MicroBatchCutter.for_data(most, data, partial(run_merged, lists=ListMemory()))
+    cutter = MicroBatchCutter.for_data(most, data, partial(run_merged, lists=ListMemory(has_lists_of_fields(data))))
     return loss.with_step(replace(loss.step, micro_batching=cutter))
 
 

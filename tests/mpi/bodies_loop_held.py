@@ -219,13 +219,14 @@ def body_scalar_outputs_stay_as_they_are(comm):
     compare(comm, script)
 
 
-def body_the_vector_loss_of_a_temperature_with_an_axis_is_refused(comm):
-    with running(comm, split_batches=True) as run:
+def body_a_temperature_with_an_axis_is_named_and_a_vector_loss_refused(comm):
+    with loops.warnings_of_nnlo() as texts, running(comm, split_batches=True) as run:
         model, loader = run.prepare(WithScalars((1,)), batches(8))
         for x, _ in loader:
             output, scale, _ = nnlo.gather(model(x))
             with pytest.raises(OptionsError, match=r"the loss has the shape \(3,\)"):
                 run.backward(output.mean() * scale)
+    assert any("make it a scalar by .squeeze()" in text for text in texts) == (not comm.rank)
 
 
 @pytest.mark.parametrize(

@@ -39,7 +39,7 @@ class DrawnBatches:
         layout = self._layouts.setdefault(describe_batch(batch), BatchLayout())
         take = self._take_for_training if torch.is_grad_enabled() else self._take_for_evaluation
         part, rows = take(splitter, layout, batch, count_rows(batch, layout))
-        self._fetcher.watch_time_axis(part, rows.stop - rows.start)
+        self._fetcher.note_drawn_part(part, rows.stop - rows.start)
 
         state = self._state
         state.generators.hold(LOOSE_PART)

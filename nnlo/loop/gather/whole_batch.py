@@ -20,7 +20,7 @@ from nnlo.loop.data.iterators import Use
 from nnlo.loop.gather.held_part import HeldPart
 from nnlo.loop.group import GATHER, Answer
 from nnlo.model.global_batch.backflow import Backflow, join_with_gradients
-from nnlo.model.global_batch.step_group import check_untransformed, read_part
+from nnlo.model.global_batch.step_group import check_untransformed, list_warnings, read_part
 from nnlo.tensors.gather.joining import Joined, Joining, join_alone
 from nnlo.tensors.gather.messages import Message, pack_parts, read_message, write_part
 from nnlo.tensors.gather.parts import ListMemory, Part, Piece
@@ -83,6 +83,8 @@ class BatchGatherer:
         exchanged = self._exchange(part, held.is_padding(part.tensors, after_step=True))
         joining = exchanged.joining
         joining.check(part)
+        for text in list_warnings(joining, exchanged.parts, min({samples, *sizes})):
+            self._collectives.progress.warnings.warn(text)
         order = []
         if joining.joins_items and self._is_interleaved:
             places = torch.arange(sum(exchanged.samples), device="cpu")

@@ -105,7 +105,14 @@ def list_loss_rows(result: StepResult) -> list[Tensor]:
 
 def read_loss_part(result: StepResult, samples: int, memory: ListMemory) -> Part:
     """Return what a worker sends for the loss, of a step's `result` on so many `samples`."""
+    note_loss_fields(result, samples, memory)
     return Part([Piece(get_loss_inputs(result), [samples], memory)])
+
+
+def note_loss_fields(result: StepResult, samples: int, memory: ListMemory) -> None:
+    """Tell `memory` that the lists which Keras gives its loss hold fields."""
+    if result.criterion:
+        memory.batches.note(result.criterion.arguments, samples, stacks=True)
 
 
 def join_result(loss: Loss, result: StepResult, samples: int, parts: Parts, pads_at_start: bool = False) -> StepResult:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from contextvars import ContextVar
+from itertools import compress
 from typing import Any, Protocol, Self, TypeVar
 
 import torch
@@ -11,8 +12,9 @@ from torch import Tensor
 
 from nnlo.errors import OptionsError
 from nnlo.observer import Observer
-from nnlo.tensors.gather.joining import Joined, join_alone
+from nnlo.tensors.gather.joining import Joined, Joining, join_alone
 from nnlo.tensors.gather.parts import ListMemory, Part, Piece
+from nnlo.tensors.gather.rows import TensorParts
 from nnlo.tensors.rows import list_rows
 from nnlo.torch_compat import is_in_vmap, is_transformed, outside_compiler
 
@@ -108,8 +110,8 @@ def gather(value: T) -> T:
             first axis, and their other axes must be the same on all workers. A tuple holds fields, which are
             gathered one by one. `nnlo.PerSample(items)` is joined item by item, and may hold strings, numbers, dicts
             and tensors of any shapes; so is a list of the batch itself, or a tuple of strings, with an item for each
-            sample. Any other list with as many items as samples is ambiguous: write a tuple or a `PerSample`. Single
-            scalars, such as a learnt temperature without axes, single strings and None stay as they are.
+            sample. Any other list gets a warning if it could hold either samples or fields. Single scalars, such as a
+            learnt temperature, single strings and None stay as they are.
 
     Returns:
         The same structure, with the samples of all workers in the order of the batch.
@@ -152,3 +154,23 @@ def check_untransformed(tensors: Sequence[Tensor], is_unreadable: Callable[[Tens
             "torch.func or a forward-mode derivative leads through a gather: apply it before the gather, or take the "
             "derivative with torch.autograd.grad()"
         )
+
+
+def list_warnings(joining: Joining, parts: Sequence[TensorParts], samples: int) -> list[str]:
+    """Return the warnings about a gather with these `parts` of each packed tensor. This worker has `samples`."""
+    fields = parts[: len(parts) - joining.columns]
+    if samples > 1 and (single := next(filter(_is_one_number, fields), None)) is not None:
+        return [
+            *joining.doubts,
+            f"nnlo.gather() takes a tensor of the shape {(1, *single.row_shapes[0])} for a row of each worker: if it "
+            "is a temperature or another number for the whole batch, make it a scalar by .squeeze()",
+        ]
+    return joining.doubts
+
+
+def _is_one_number(parts: TensorParts) -> bool:
+    """Whether all workers have given the same single float. The rows of a task may be a single one by chance."""
+    rows = list(compress(parts.rows, parts.counts))
+    if len(rows) < 2 or not all(row.numel() == 1 and row.is_floating_point() for row in rows):
+        return False
+    return len({row.item() for row in rows}) == 1

@@ -20,6 +20,8 @@ Only these places outside `check/` look into the interpreter, or at the identity
   scheduler from one whose variables the training has changed.
 - `loop/data/queue.py` reads reference counts. A batch that the script has dropped is freed, and dicts and lists have no
   weak references.
+- `tensors/gather/parts.py` reads whether a list has the very tensors of one in the batch. A list of the batch
+  itself gets no warning. It never decides how a list is joined.
 - `optim/use.py` reads an optimizer's count of steps, the learning rate of its constructor, and the order of its groups'
   keys, which `load_state_dict` changes. A resume tells a decayed learning rate from an edited one.
 - `model/inspect/old_views.py` reads which tensors the probed step uses, and which of them outlive it, if a weight's

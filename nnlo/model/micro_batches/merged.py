@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
+from nnlo.logs import warn_once
 from nnlo.model.batch_step import StepResult
 from nnlo.model.micro_batches.accumulation import average
 from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass
@@ -38,7 +39,7 @@ def run_merged(
         for micro_batch, result in current.results():
             results.append(result if micro_batch is current.last else map_tensors(result, Tensor.detach))
             del result
-    return _merge(results, [samples for _, _, samples in parts], current.has_gathered)
+    return _merge(results, [samples for _, _, samples in parts], current.has_gathered, lists.batches.stacks)
 
 
 def number_micro_batches(parts: Sequence[tuple[Any, int]], first_row: int) -> list[MicroBatch]:
@@ -50,21 +51,24 @@ def number_micro_batches(parts: Sequence[tuple[Any, int]], first_row: int) -> li
     return micro_batches
 
 
-def _merge(results: list[StepResult], sizes: list[int], has_gathered: bool) -> StepResult:
+def _merge(results: list[StepResult], sizes: list[int], has_gathered: bool, stacks: bool) -> StepResult:
     last = results[-1]
+    label_lists = ListMemory(stacks)
+    for result, size in zip(results, sizes, strict=True):
+        label_lists.batches.note(result.labels, size)
     weights = [
         size if has_gathered or result.weight is None else result.weight
         for result, size in zip(results, sizes, strict=True)
     ]
     mean = partial(average, weights=weights)
-    join = partial(join_rows, sizes=sizes, has_gathered=has_gathered)
+    join = partial(join_rows, sizes=sizes, has_gathered=has_gathered, warns=last.criterion is None)  # Keras has fields
     criterion = last.criterion and last.criterion._replace(
         arguments=join([result.criterion and result.criterion.arguments for result in results])
     )
     states = [result.state for result in results if result.state is not None]
     return StepResult(
         output=join([result.output for result in results]),
-        labels=join([result.labels for result in results]),
+        labels=join([result.labels for result in results], memory=label_lists),
         loss=mean([result.loss for result in results]),
         weight=last.weight if has_gathered or last.weight is None else sum(weights),
         numbers={name: mean([result.numbers[name] for result in results]) for name in last.numbers},
@@ -76,11 +80,19 @@ def _merge(results: list[StepResult], sizes: list[int], has_gathered: bool) -> S
     )
 
 
-def join_rows(values: Sequence[Any], sizes: Sequence[int], has_gathered: bool) -> Any:
+def join_rows(
+    values: Sequence[Any],
+    sizes: Sequence[int],
+    has_gathered: bool,
+    warns: bool = True,
+    memory: ListMemory | None = None,
+) -> Any:
     """Join structures as a gather does, and average their scalars. What comes from gathered rows is kept once."""
-    memory = ListMemory()
+    memory = memory or ListMemory()
     parts = [Part([Piece(value, [size], memory)]) for value, size in zip(values, sizes, strict=True)]
     joining = Joining([part.outlines for part in parts])
+    for doubt in joining.doubts if warns else ():
+        warn_once(doubt)
     rows = list(map(joining.pack_own, parts))
     if len(set(map(digest_rows, rows))) > 1:
         raise OptionsError(

@@ -23,6 +23,7 @@ import torch
 from torch import Tensor
 
 from nnlo.errors import NnloError, OptionsError
+from nnlo.logs import warn_once
 from nnlo.model.batch_step import StepResult
 from nnlo.model.global_batch.same_random import RepeatedNumbers
 from nnlo.model.global_batch.step_group import GatherContext, check_untransformed, find_gather
@@ -232,6 +233,8 @@ class MicroBatchPass:
             joined = join_alone(part)
         if not self._is_local:
             joined.joining.check(part)
+        for doubt in joined.joining.doubts:
+            warn_once(doubt)
         return joined
 
     def join_micro_batches(self, value: Any) -> Any:
@@ -359,6 +362,7 @@ class MicroBatchPass:
         self._is_in_step = True
         try:
             batch = clone_batch(isolate_batch(micro_batch.batch))  # the step may write to it, and run again
+            self._lists.batches.note(batch, micro_batch.samples)
             with GatherContext(gather), self._numbers, self._state.running():
                 result = self._step(batch)
         except Exception as error:

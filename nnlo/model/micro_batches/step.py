@@ -13,7 +13,7 @@ from torch import Tensor
 
 from nnlo.model.backward.flat_grad import FlatGradients
 from nnlo.model.batch_step import StepResult
-from nnlo.model.global_batch.gathered_loss import get_loss_inputs, replace_loss_inputs
+from nnlo.model.global_batch.gathered_loss import get_loss_inputs, note_loss_fields, replace_loss_inputs
 from nnlo.model.global_batch.same_random import restart_step
 from nnlo.model.global_batch.step_group import Gather, find_gather
 from nnlo.model.micro_batches.accumulation import Accumulation
@@ -122,6 +122,8 @@ class MicroBatchStep(GradientStep):
             self._compute, micro_batches, plan.state, plan.lists, plan.is_fixed, checks, share_failure=share_failure
         )
         detached: StepResult = map_tensors(self._pass.start(lambda: fallback), Tensor.detach)
+        if plan.joins_outputs:  # the labels are the batch's, though the join has copied their tensors
+            plan.lists.batches.note(detached.labels, self._pass.samples)
         return detached
 
     def _add_loss(self, result: StepResult) -> StepResult:
@@ -149,6 +151,7 @@ class MicroBatchStep(GradientStep):
         if not self._plan.joins_outputs:
             return self._add_loss(result)
         weight = torch.tensor([result.weight or 0.0], dtype=torch.float64, device="cpu")
+        note_loss_fields(result, samples, self._plan.lists)
         joined = self._pass.join_micro_batches({"inputs": get_loss_inputs(result), "weights": weight})
         total = None if result.weight is None else float(joined["weights"].sum())
         return replace_loss_inputs(result, joined["inputs"])._replace(weight=total)

@@ -192,7 +192,7 @@ class GradientEngine:
         self._warns_of_weightless = job.loss.has_weightless_terms
         adopts = context.shared is not None or context.common_weights is not None
         self.flat = FlatModel(context.module, context.layout, x, arena.buffers, adopts)
-        self._lists = ListMemory()
+        self._lists = ListMemory(has_lists_of_fields(job.data))
         self._accumulation: AccumulationPlan | None = None
         self._step = self._prepare_step(job, context)
         self._has_whole_batches = job.batch_parts == 1
@@ -615,7 +615,8 @@ class GradientEngine:
             after(self._settle(sums, batch.samples))
 
     def _start_step(self, x: Any, y: Any, samples: int) -> StepResult:
-        result = self.batch_gradient.step.start(x, y, samples)
+        self._lists.batches.note((x, y), samples)
+        result = self.batch_gradient.start(x, y, samples)
         return self._guard.read(result) if self._guard and self._weighs_terms else result
 
     def _run_step(self, x: Any, y: Any, sums: Tensor, samples: int) -> Tensor:

@@ -78,6 +78,8 @@ class LossJoiner:
             )
         if not self.parts.can_join:
             self._give_up(describe_unequal_parts(list_loss_rows(result), rule))
+        for doubt in self.parts.joining.doubts:
+            self._warn(doubt)
         try:
             return join_result(self._loss, result, self.samples, self.parts, rule.pads_at_start)
         except Exception as error:

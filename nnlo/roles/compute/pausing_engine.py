@@ -18,7 +18,7 @@ from nnlo.data.loader import Batch
 from nnlo.errors import TrainingError
 from nnlo.model import BatchGradient
 from nnlo.model.global_batch.backflow import Backflow, join_with_gradients, stop_nan
-from nnlo.model.global_batch.step_group import read_part
+from nnlo.model.global_batch.step_group import list_warnings, read_part
 from nnlo.model.manual.step import ManualStep
 from nnlo.model.sync_norm import SyncNorms, list_norms
 from nnlo.model.sync_norm.layers import BatchCounts
@@ -173,6 +173,7 @@ class PausingEngine(GradientEngine):
     # The weight of a batch.
 
     def _run_step(self, x: Any, y: Any, sums: Tensor, samples: int) -> Tensor:
+        self._lists.batches.note((x, y), samples)
         if self._weight_index is None or not (self._follows_batches or self._follows_rounds):
             return super()._run_step(x, y, sums, samples)
         step = self.batch_gradient.step
@@ -229,7 +230,10 @@ class PausingEngine(GradientEngine):
         joining = parts.joining
         joining.check(part)
         own = joining.pack_own(part)
-        return Joined(joining, join_with_gradients(parts.by_tensor(), own, self._make_backflow()))
+        by_tensor = parts.by_tensor()
+        for text in list_warnings(joining, by_tensor, self.step_samples):
+            self._warn(text)
+        return Joined(joining, join_with_gradients(by_tensor, own, self._make_backflow()))
 
     def _follow_gather(self, dummy: Part) -> Joined:
         """Take part with a batch that does not count. It stays as it is, unless the others have lists of samples."""

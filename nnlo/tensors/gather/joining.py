@@ -27,12 +27,16 @@ class Joining:
     Args:
         outlines: For each part that has samples, in the order of the batch, the outline of each of its pieces.
         memory: Gets the lists that hold samples.
+
+    Attributes:
+        doubts: Warnings about lists that have two readings.
     """
 
     def __init__(self, outlines: Sequence[Sequence[Outline]] = (), memory: ListMemory | None = None) -> None:
         self._outlines = [outline for part in outlines for outline in part] if all(outlines) else []
         self._lists: list[Place] = []
         self._undecided: set[Place] = set()  # those of `_lists` whose items may as well be fields
+        self.doubts: list[str] = []
         for place in sorted(self._outlines[0].lists) if self._outlines else ():  # outer lists come first
             if all(place in outline.lists for outline in self._outlines) and not find_list(place, self._lists):
                 self._read(place, memory)
@@ -45,9 +49,11 @@ class Joining:
 
     def _read(self, place: Place, memory: ListMemory | None) -> None:
         lists = [outline.lists[place] for outline in self._outlines]
-        holds = read_list(lists)
+        holds, doubt = read_list(lists)
         holds_samples = holds is Holds.SAMPLES
         failure = next((facts.pickled for facts in lists if isinstance(facts.pickled, str)), "")
+        if doubt and len(lists) > 1:
+            self.doubts.append(doubt)
         if holds is Holds.EITHER and len(lists) == 1:
             # One part has all samples, and both readings give it its list back. A worker with a padding batch needs
             # that very list, since its own may have another length.

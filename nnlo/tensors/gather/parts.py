@@ -1,12 +1,15 @@
-"""A worker's part of a batch as a gather sends it: its tensors, and an outline of the lists that may hold samples."""
+"""A worker's part of a batch as a gather sends it: its tensors, and an outline of the lists that may hold samples.
+
+`_BatchLists` recognises the lists that a loader has made, when a gather gets them.
+"""
 
 from __future__ import annotations
 
 import copy
 import pickle
 import zlib
+from collections import deque
 from collections.abc import Collection, Hashable, Mapping, Sequence
-from dataclasses import dataclass, field
 from enum import Enum
 from numbers import Number
 from typing import Any, NamedTuple, TypeVar
@@ -14,6 +17,7 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils.weak import WeakIdRef
 
 from nnlo.errors import OptionsError, describe_error
 from nnlo.tensors.rows import Form, digest_rows
@@ -24,6 +28,10 @@ T = TypeVar("T")
 Place = tuple[int, ...]
 #: What a structure holds besides containers and None, and where.
 Leaf = tuple[Place, Any]
+#: So many lists are remembered, which is enough for the batches that a script holds or prefetches.
+_MOST_LISTS = 256
+#: The tensors and the strings of a list, in order. Copies of a list share them, and they keep no tensor alive.
+_Contents = tuple[list[WeakIdRef], list[str]]
 
 
 class PerSample(list[T]):
@@ -36,6 +44,14 @@ class PerSample(list[T]):
     Example:
         >>> found, boxes = nnlo.gather((nnlo.PerSample(model(images)), batch["boxes"]))
     """
+
+
+class Origin(Enum):
+    """Who has made a list: the step or the model, the user's `collate_fn`, or code that makes only lists of fields."""
+
+    STEP = 0
+    COLLATE_FN = 1
+    STACKING = 2
 
 
 class Hole(Enum):
@@ -52,6 +68,10 @@ class Slot(NamedTuple):
     shape: tuple[int, ...]
     requires_grad: bool
     device: str
+
+    @classmethod
+    def of(cls, place: Place, tensor: Tensor) -> Slot:
+        return cls(place, tensor.dtype, tuple(tensor.shape), tensor.requires_grad, tensor.device.type)
 
 
 class Item(NamedTuple):
@@ -74,26 +94,31 @@ class Item(NamedTuple):
 
 
 class ListFacts(NamedTuple):
-    """One worker's view of a `PerSample`, or of a list or a tuple of strings with as many items as it has samples.
+    """One worker's view of a list, or of a tuple of strings.
 
     Attributes:
+        container: Its class.
         key: What the list has in common with that of the same gather for another batch.
         values: A checksum of its strings and numbers, except those in inner lists with an item for each sample.
-        items: What each item shows.
-        pickled: The list with a `Hole` for each tensor; or the reason why it cannot be pickled.
+        items: None unless it has as many items as the part has samples, or is a `PerSample`.
+        pickled: With `items`, the list with a `Hole` for each tensor; or the reason why it cannot be pickled.
         was_fields: Whether it has had this length for a part of another size.
         was_samples: Whether it has been joined item by item.
-        has_names: Whether the items are several strings that all differ.
+        has_names: With `items`, whether they are several strings that all differ.
+        has_objects: With `items`, whether they are or hold something that a gather can only join as samples.
+        origin: With `items`, who has made the list.
     """
 
     container: type
     key: Hashable
     values: int
-    items: list[Item]
-    pickled: bytes | str
-    was_fields: bool
-    was_samples: bool
-    has_names: bool
+    items: list[Item] | None = None
+    pickled: bytes | str = b""
+    was_fields: bool = False
+    was_samples: bool = False
+    has_names: bool = False
+    has_objects: bool = False
+    origin: Origin = Origin.STEP
 
 
 class Outline(NamedTuple):
@@ -103,28 +128,34 @@ class Outline(NamedTuple):
     lists: dict[Place, ListFacts]
 
 
-@dataclass(eq=False)
 class ListMemory:
     """What the lists of earlier batches have turned out to be. It only counts through outlines, which all workers see.
+
+    Args:
+        stacks: As in `_BatchLists`.
 
     Attributes:
         fields: The key and the length of each list that has not had an item for each sample.
         samples: The key of each list that has been joined item by item.
+        batches: The lists of the batches themselves.
     """
 
-    fields: set[tuple[Hashable, int]] = field(default_factory=set)
-    samples: set[Hashable] = field(default_factory=set)
+    def __init__(self, stacks: bool = False) -> None:
+        self.fields: set[tuple[Hashable, int]] = set()
+        self.samples: set[Hashable] = set()
+        self.batches = _BatchLists(stacks)
 
 
 class Piece:
     """A structure that holds the samples of one worker or one micro-batch, taken apart in one walk.
 
     Args:
+        value: The structure.
         sizes: The number of its samples; several numbers if the script holds batches of several loaders.
         memory: Gives and gets what is known about lists.
 
     Attributes:
-        lists: The lists that may be joined item by item, which the workers have to compare. Most structures have none.
+        lists: The lists that the workers have to compare. Most structures have none.
         tensors: The tensors that have rows, or lie in a list that may be joined item by item.
         places: Where these tensors lie.
         others: With their places, the lists of numbers and the objects that a gather can only join as samples.
@@ -133,10 +164,11 @@ class Piece:
     def __init__(self, value: Any, sizes: Collection[int], memory: ListMemory) -> None:
         self._sizes = sizes
         self.memory = memory
+        self._open: set[Place] = set()  # the lists that may be joined item by item
         self.lists: dict[Place, ListFacts] = {}
         self.others: list[Leaf] = []
         tensors = _select_tensors(self._walk((), value))
-        sent = {place: tensor for place, tensor in tensors if tensor.dim() or find_list(place, self.lists)}
+        sent = {place: tensor for place, tensor in tensors if tensor.dim() or find_list(place, self._open)}
         self.places = list(sent)
         self.tensors = list(sent.values())
 
@@ -146,9 +178,7 @@ class Piece:
         return [tensor for tensor in self.tensors if tensor.dim()]
 
     def outline(self) -> Outline:
-        pairs = zip(self.places, self.tensors, strict=True)
-        slots = [Slot(place, one.dtype, tuple(one.shape), one.requires_grad, one.device.type) for place, one in pairs]
-        return Outline(slots, self.lists)
+        return Outline(list(map(Slot.of, self.places, self.tensors)), self.lists)
 
     def _walk(self, place: Place, value: Any) -> list[Leaf]:
         children = None if isinstance(value, Tensor | str | Number) else list_children(value)
@@ -172,26 +202,27 @@ class Piece:
         key = (place,) if first is None else (place, first.dtype, first.dim(), first.shape[1:][-1:])
         if container is not PerSample and len(items) not in self._sizes:
             self.memory.fields.add((key, len(items)))
+            if first is None:  # it stays as it is, and so must be the same everywhere
+                self.lists[place] = ListFacts(container, key, self._digest_values(leaves))
             return
-        values = [leaf for where, leaf in leaves if np.isscalar(leaf) and not find_list(where, self.lists)]
-        try:
-            pickled: bytes | str = pickle.dumps(map_tensors(list(items), lambda _: Hole.TENSOR))
-        except Exception as error:  # which is harmless if the list turns out to hold fields
-            pickled = describe_error(error)
+        others = (other for other, _ in self.others if other[: len(place)] == place)
         self.lists[place] = ListFacts(
             container,
             key,
-            zlib.crc32(repr(values).encode()) if values else 0,
+            self._digest_values(leaves),
             [self._describe_item(*pair, len(items)) for pair in zip(items, by_item, strict=True)],
-            pickled,
+            _pickle(items),
             was_fields=(key, len(items)) in self.memory.fields,
             was_samples=key in self.memory.samples,
             has_names=all(isinstance(item, str) for item in items) and 1 < len(set(items)) == len(items),
+            has_objects=any(not find_list(other, self._open) for other in others),
+            origin=self.memory.batches.find_origin(items) if container is list else Origin.STEP,
         )
+        self._open.add(place)
 
     def _describe_item(self, item: Any, leaves: list[Leaf], samples: int) -> Item:
         tensors = [tensor for _, tensor in _select_tensors(leaves)]
-        outside = [leaf for place, leaf in leaves if not find_list(place, self.lists)]
+        outside = [leaf for place, leaf in leaves if not find_list(place, self._open)]
         rows = [leaf.shape[:1] for leaf in outside if isinstance(leaf, Tensor)]
         has_lists = len(outside) < len(leaves)
         has_rows = (has_lists or bool(rows)) and all(length == (samples,) for length in rows)
@@ -202,6 +233,10 @@ class Piece:
             kind = type(item).__name__, key, content
         forms: list[Form] = [(tensor.dtype, tuple(tensor.shape)) for tensor in tensors]
         return Item(kind, forms, has_lists, has_rows, isinstance(item, Tensor))
+
+    def _digest_values(self, leaves: list[Leaf]) -> int:
+        values = [leaf for place, leaf in leaves if np.isscalar(leaf) and not find_list(place, self._open)]
+        return zlib.crc32(repr(values).encode()) if values else 0
 
 
 class Part:
@@ -250,3 +285,57 @@ def find_list(place: Place, lists: Collection[Place]) -> list[Place]:
 
 def _select_tensors(leaves: list[Leaf]) -> list[tuple[Place, Tensor]]:
     return [(place, leaf) for place, leaf in leaves if isinstance(leaf, Tensor)]
+
+
+def _pickle(items: Sequence[Any]) -> bytes | str:
+    try:
+        return pickle.dumps(map_tensors(list(items), lambda _: Hole.TENSOR))
+    except Exception as error:  # which is harmless if the list turns out to hold fields
+        return describe_error(error)
+
+
+class _BatchLists:
+    """The lists of the latest batches that have as many items as their batch has samples.
+
+    Attributes:
+        stacks: Whether the lists in the batches are known to hold fields, as those of torch's `default_collate` do.
+    """
+
+    def __init__(self, stacks: bool = False) -> None:
+        self.stacks = stacks
+        self._lists: deque[tuple[_Contents, Origin]] = deque(maxlen=_MOST_LISTS)
+
+    def note(self, batch: Any, samples: int, stacks: bool = False) -> None:
+        """Remember the lists of a batch that a step is about to get. `stacks` sets the attribute for this batch."""
+        for child in _list_entries(batch):
+            self.note(child, samples, stacks)
+        if type(batch) is list and len(batch) == samples:
+            self._lists.append((_read_contents(batch), Origin.STACKING if stacks or self.stacks else Origin.COLLATE_FN))
+
+    def find_origin(self, items: Sequence[Any]) -> Origin:
+        """Tell who has made the list that holds `items`."""
+        contents = _read_contents(items)
+        newest_first = reversed(self._lists.copy())  # a prefetcher's thread may note a batch meanwhile
+        return next((origin for known, origin in newest_first if known == contents), Origin.STEP)
+
+
+def _list_entries(part: Any) -> list[Any]:
+    """The entries of a container. A list of numbers may be long, and has nothing to find."""
+    entries = [] if isinstance(part, Tensor | str) else list_children(part) or []
+    is_numbers = type(part) is list and bool(entries) and isinstance(entries[0], Number)
+    return [] if is_numbers else entries
+
+
+def _read_contents(items: Sequence[Any]) -> _Contents:
+    tensors = []
+    strings = []
+    waiting = list(items)
+    while waiting:
+        part = waiting.pop()
+        if isinstance(part, Tensor):
+            tensors.append(WeakIdRef(part))
+        elif isinstance(part, str):
+            strings.append(part)
+        else:
+            waiting += _list_entries(part)
+    return tensors, strings

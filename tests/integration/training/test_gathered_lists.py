@@ -123,9 +123,10 @@ def test_a_step_gets_random_batches_back(workers, micro_batch):
 
 
 @pytest.mark.parametrize(("workers", "options"), [(2, {}), (1, {"micro_batch": 4})])
-def test_as_many_tasks_as_samples_train_in_a_tuple(workers, options):
+@pytest.mark.parametrize("container", [tuple, list])
+def test_as_many_tasks_as_samples_train_in_a_tuple_and_get_a_warning_in_a_list(container, workers, options):
     def task_loss(output, y):
-        errors = nnlo.gather(tuple((output - y)[y[:, task] > -0.5, task] for task in range(4)))
+        errors = nnlo.gather(container((output - y)[y[:, task] > -0.5, task] for task in range(4)))
         return sum(error.square().sum() / max(1, len(error)) for error in errors)
 
     x, y = torch.randn(2, 16, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
@@ -133,9 +134,11 @@ def test_as_many_tasks_as_samples_train_in_a_tuple(workers, options):
     model, plain = (nn.Linear(4, 4).double() for _ in range(2))
     plain.load_state_dict(model.state_dict())
     history = fit(workers, model, loader, step=lambda model, batch: task_loss(model(batch[0]), batch[1]), **options)
-    assert not history.get("warnings")
-    train_plainly(plain, task_loss, loader)
-    assert_same_model(model, plain)
+    assert ("gathered list" in str(history.get("warnings"))) == (container is list)
+    if container is tuple:
+        assert not history.get("warnings")
+        train_plainly(plain, task_loss, loader)
+        assert_same_model(model, plain)
 
 
 class TwoOutputs(nn.Sequential):
@@ -143,9 +146,9 @@ class TwoOutputs(nn.Sequential):
         return [super().forward(x), super().forward(x.flip(1))]
 
 
-@pytest.mark.parametrize("size", [4, 8])
+@pytest.mark.parametrize(("size", "warnings"), [(4, 1), (8, 0)])
 @pytest.mark.parametrize("way", ["step", "loss"])
-def test_a_list_of_fields_stays_one_in_parts_of_as_many_samples(way, size, caplog):
+def test_a_list_of_fields_stays_one_in_parts_of_as_many_samples(way, size, warnings, caplog):
     def loss(outputs, labels):
         first, second = outputs
         return dice(first, labels) * dice(second, labels)
@@ -156,4 +159,4 @@ def test_a_list_of_fields_stays_one_in_parts_of_as_many_samples(way, size, caplo
     fit(2, model, loader, **options if way == "step" else {"loss": loss})
     train_plainly(plain, loss, loader)
     assert_same_model(model, plain)
-    assert "PerSample" not in caplog.text
+    assert caplog.text.count("nnlo.PerSample") == warnings

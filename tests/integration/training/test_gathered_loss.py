@@ -773,7 +773,7 @@ def test_what_has_no_rows_passes_through_gather(log):
         return dice(output, labels)
 
     fit(3, build(), step=step)
-    assert "nnlo.gather" not in log.text
+    assert log.text.count("make it a scalar by .squeeze()") == 1
 
 
 def masked_step(model, batch):
