@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.model.backward.flat_grad import FlatGradients
+from nnlo.model.batch_step import StepResult
 from nnlo.model.losses import Loss
 from nnlo.model.metrics import Metric
 from nnlo.model.precision import ScaledStep
@@ -46,6 +47,10 @@ class BatchGradient:
         step = self.step
         scale = step.loss.step.loss_scale
         self._step = ScaledStep(step, gradient, scale) if amp is torch.float16 or scale else step
+
+    def start(self, x: Any, y: Any, samples: int | None = None) -> StepResult:
+        """Run the forward pass of a batch ahead; the next call goes on from its result."""
+        return self.step.start(x, y, samples)
 
     def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> Tensor:
         """Compute the gradient, and add to `sums`, float64 with an element for each of `sum_names`.
