@@ -6,7 +6,7 @@ before the training: an entry that the training has left alone is a setting.
 The result of an edited function may not show the learning rate of the saved step. That is so for a `LambdaLR` whose
 function is random or constant. It is also so for a `MultiplicativeLR` where other code may have changed the learning
 rate too: in a custom loop, or beside a callback that may do so. The run then goes on with the saved rate until the
-scheduler's next step, and warns.
+scheduler's next step.
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ class SavedScheduler:
             return Change(f"{name} of {', '.join(self.start['parts'])}", f"{name} of {', '.join(start['parts'])}")
         is_edited = self.start["functions"] != start["functions"]
         with RngState():
-            if _has_other_function(scheduler, self.state, is_edited, is_sole_writer, warn):
+            if _has_other_function(scheduler, self.state, is_edited, is_sole_writer):
                 return Change(f"one function in {name}", "another")
         return None
 
@@ -283,16 +283,15 @@ def _digest_functions(scheduler: Any) -> int:
     return zlib.crc32(repr([code, *(one.value for one in read if is_plain(one.value))]).encode())
 
 
-def _has_other_function(scheduler: Any, state: Tree, is_edited: bool, is_sole_writer: bool, warn: Warn) -> bool:
+def _has_other_function(scheduler: Any, state: Tree, is_edited: bool, is_sole_writer: bool) -> bool:
     """Whether the function of a `LambdaLR` or `MultiplicativeLR` is another; no state has it, but only its last rates.
 
     Other rates prove nothing unless the function `is_edited`, since the training may have changed a variable that it
     reads. Nor do they if it does not go by the step, or if other code may have changed the rate that it multiplies.
-    Then there is a warning instead.
     """
     if parts := _list_parts(scheduler):
         states = [pair for pair in zip(parts, state["_schedulers"], strict=False) if not _multiplies(pair[0])]
-        return any(_has_other_function(part, own, is_edited, False, warn) for part, own in states)
+        return any(_has_other_function(part, own, is_edited, False) for part, own in states)
     is_lambda = _acts_as(scheduler, lr_scheduler.LambdaLR)
     if not (is_lambda or _multiplies(scheduler)) or "lr_lambdas" not in state:
         return False
@@ -305,15 +304,8 @@ def _has_other_function(scheduler: Any, state: Tree, is_edited: bool, is_sole_wr
             factor = function(step) if is_lambda else math.prod(map(function, range(1, step + 1)))
         except Exception:  # it needs what only the training provides
             return False
-        if math.isclose(base * factor, rate, rel_tol=_TOLERANCE):
-            continue
-        if is_edited and (_goes_by_step(function, step) if is_lambda else is_sole_writer):
-            return True
-        warn(
-            f"the function of {type(scheduler).__name__} gives the learning rate {base * factor:.3g} for step {step}, "
-            f"where the checkpoint has {rate:.3g}: the saved rate holds until the scheduler's next step"
-        )
-        break
+        if not math.isclose(base * factor, rate, rel_tol=_TOLERANCE):
+            return is_edited and (_goes_by_step(function, step) if is_lambda else is_sole_writer)
     return False
 
 

@@ -4,8 +4,7 @@ If the first epoch ends in the middle of a pass over a cycled loader, a checkpoi
 and resumes exactly. If that epoch ends by a count of your own, the checkpoint is saved at once. A run that resumes from
 it begins a new pass instead of continuing the old one, and warns.
 
-With fewer workers, the `run.state` of the missing workers is dropped. nnlo warns of that if the workers' values differ,
-or if the training has changed them.
+With fewer workers, the `run.state` of the missing workers is dropped. nnlo warns of that if the workers' values differ.
 """
 
 from __future__ import annotations
@@ -25,15 +24,13 @@ from nnlo.loop.data.contents import find_differences
 from nnlo.loop.distributed.checkpoints import load_shards
 from nnlo.loop.optimizer_state import read_saved_groups
 from nnlo.loop.state import LoopState
-from nnlo.loop.values import digest_tree, has_changed_values
+from nnlo.loop.values import digest_tree
 from nnlo.migrations.added_parameters import check_optimized_names
 from nnlo.migrations.loop_state import WorkerReader, upgrade_script_state
 from nnlo.roles.context import RankContext
 from nnlo.storage.serialize import Tree
 from nnlo.tensors.loading.hooks import ENTRIES_KEY
 from nnlo.validation.model import write_weights
-
-_VALUES = "the dict run.state"
 
 
 class LoopCheckpoint(RestoredCheckpoint):
@@ -82,7 +79,7 @@ class ScriptStates:
             refuse(DIVIDED_STATE, workers=len(numbers))
         self._positions = {number: self._read(number)["computing"]["loop"]["position"] for number in numbers}
         if not self._has_same_workers:
-            self._warn_of_own_states(numbers, workers)
+            self._warn_of_own_states(numbers)
             for number in numbers:
                 if number > workers:
                     self._keep_logs(self._read(number)["computing"]["loop"])
@@ -104,7 +101,7 @@ class ScriptStates:
         for name, sums in dropped["logs"].items():
             logs[name] = list(map(add, logs.get(name, (0.0, 0.0)), sums))
 
-    def _warn_of_own_states(self, numbers: list[int], workers: int) -> None:
+    def _warn_of_own_states(self, numbers: list[int]) -> None:
         first = _digest_own_states(self._first["computing"]["loop"])
         different: set[str] = set()
         for number in numbers[1:]:
@@ -115,12 +112,6 @@ class ScriptStates:
                 "restore: %s has a different state on each worker, and the number of workers has changed: new workers "
                 "get the first worker's state, and the state of missing workers is dropped",
                 name,
-            )
-        # Workers with equal parts have equal counts, which look like copies of one value.
-        if numbers[-1] > workers and _VALUES not in different and has_changed_values(self._first["computing"]["loop"]):
-            LOG.warning(
-                "restore: the run.state of missing workers is dropped. It equals the first worker's, so this matters "
-                "only if each worker keeps its part of a total there: add run.sum(value) to such a total"
             )
 
     def _read(self, number: int) -> Tree:
@@ -159,7 +150,7 @@ class ScriptStates:
 def _digest_own_states(loop: Tree) -> set[tuple[str, int, int]]:
     """Return a (name, index, digest) for `run.state` and each prepared object whose state may differ by worker."""
     objects = loop["objects"]["others"] + loop["objects"].get("meters", [])
-    states = [(_VALUES, loop["values"]), *((f"the prepared {name}", state) for name, state in objects)]
+    states = [("the dict run.state", loop["values"]), *((f"the prepared {name}", state) for name, state in objects)]
     return {(name, number, digest_tree(state)) for number, (name, state) in enumerate(states)}
 
 

@@ -70,11 +70,9 @@ def build_loop_manager(
         # The result is dropped: a state that cannot be saved is to fail now, and not at the first checkpoint.
         with user_code("checkpoint: state_dict() of a prepared object"):
             SerializedTree(split_shards(objects.state_dict(), {}))
-    elif options.get("output"):
+    elif options.get("output") and not options.get("restore"):
         with suppress(Exception):  # a state that cannot be saved fails only the rescue checkpoint
-            if not options.get("restore"):
-                objects.note_schedulers()
-            state.values.begin_training()
+            objects.note_schedulers()
 
     data = None
     if first is not None:

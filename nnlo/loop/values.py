@@ -33,11 +33,10 @@ class ScriptValues:
         self.entries: dict[str, Any] = {}
         self._keys: set[KeyPath] = set()
         self._arrays: dict[tuple[str, KeyPath], weakref.ref[Any]] = {}
-        self._initial_digest: int | None = None
 
     def begin_training(self) -> None:
-        """Record a digest of the initial entries. Raise OptionsError if a checkpoint cannot hold them."""
-        self._initial_digest = digest_tree(self._convert())
+        """Raise OptionsError if a checkpoint cannot hold the initial entries."""
+        self._convert()
 
     def note(self, place: str) -> None:
         """Record the current keys and arrays at `place`, a resume point, to detect later removals and replacements."""
@@ -61,7 +60,6 @@ class ScriptValues:
             "removed": sorted(self._keys - present.keys(), key=repr),
             "replaced": [key for key in self._arrays if key not in kept],
             "numpy": [path for path, value in present.items() if isinstance(value, np.ndarray)],
-            "initial_digest": self._initial_digest,
         }
         return {"values": self._convert(), "value_notes": notes}
 
@@ -96,12 +94,6 @@ class ScriptValues:
             return type(saved)(items)
 
         restore(self.entries, state.get("values", {}), (), True)
-
-
-def has_changed_values(state: Tree) -> bool:
-    """Return whether the entries in a `ScriptValues.state_dict` differ from their values when training began."""
-    values = state.get("values")
-    return bool(values) and digest_tree(values) != state.get("value_notes", {}).get("initial_digest")
 
 
 def digest_tree(tree: Tree) -> int:

@@ -19,9 +19,7 @@ from typing import Any, NoReturn
 import yaml
 
 from nnlo.errors import OptionsError
-from nnlo.logs import LOG
 from nnlo.options import MAX_DEPTH, flag_of, join_paths, parse_literal, parse_value, unique_dict, unwrap_optional
-from nnlo.runtime.launcher import launched_rank
 from nnlo.text.decoding import MIB, TextError, read_text
 
 MAX_BYTES = 4 * MIB
@@ -263,9 +261,6 @@ def convert_untyped(value: Any) -> Any:
         return None
     word = value.lower()
     if word in _BOOLEANS and value in (word, word.title(), word.upper()):
-        meaning = str(_BOOLEANS[word]).lower()
-        if word != meaning and launched_rank() == 0:
-            LOG.warning("%s is read as %s in YAML: write %s, or '%s' for the text", value, meaning, meaning, value)
         return _BOOLEANS[word]
     converted = _NOT_FINITE[word] if word in _NOT_FINITE else parse_literal(str(value))
     if isinstance(converted, int) and abs(converted) > sys.float_info.max:

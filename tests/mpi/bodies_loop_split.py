@@ -214,9 +214,9 @@ def body_groups_of_unequal_parts_resume(comm):
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("case", ["has a different state", "part of a total", "constant"])
+@pytest.mark.parametrize("case", ["has a different state", "changes alike", "constant"])
 def body_the_state_of_a_dropped_worker_is_named(comm, case):
-    increment = {"has a different state": int(comm.rank == 2), "part of a total": 1, "constant": 0}[case]
+    increment = {"has a different state": int(comm.rank == 2), "changes alike": 1, "constant": 0}[case]
 
     def script(ranks, epochs):
         with running(ranks, split_batches=True, checkpoint=folder, restore="auto") as run:
@@ -229,7 +229,8 @@ def body_the_state_of_a_dropped_worker_is_named(comm, case):
         if comm.rank == 0:
             script(alone, 2)
         loops.rest_until_all_come(comm)
-    assert [case in text for text in texts if "run.state" in text] == [True] * (comm.rank == 0 and case != "constant")
+    is_named = comm.rank == 0 and case == "has a different state"
+    assert [case in text for text in texts if "run.state" in text] == [True] * is_named
 
 
 REFUSED = {

@@ -28,8 +28,6 @@ class Safetensors(Script):
 
 
 class BestWeights(ValidationBySums):
-    warnings = ("the run.state of missing workers is dropped",)
-
     def before_training(self):
         self.run.state["error"] = math.inf
         super().before_training()
