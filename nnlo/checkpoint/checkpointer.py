@@ -36,7 +36,7 @@ from nnlo.logs import LOG, announce, warn_once
 from nnlo.roles.context import RankContext
 from nnlo.roles.packed_state import read_obstacle
 from nnlo.storage.blob_channel import BlobChannel
-from nnlo.storage.serialize import SerializedTree, Tree
+from nnlo.storage.serialize import Tree
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.history import History
 from nnlo.training.metric_monitor import MeasuredNames, MetricMonitor, make_monitor
@@ -63,11 +63,9 @@ class Checkpointer:
 
     Args:
         transport: Runs the writing in the background.
-        job: The job.
         context: Rank 0's model and data, and the checkpoint that the run resumes from.
         validation: The validations, whose results belong to a checkpoint.
         owner: The manager, with the callbacks, the output files and any request to stop.
-        history: The run's history.
         seconds: Gives the training time.
 
     Attributes:
@@ -118,10 +116,8 @@ class Checkpointer:
         self._is_last = False  # whether the job ends with it
         self._task: Task[None] | None = None
         self.best = math.nan
-        self.last = None
+        self.last = next(reversed(self._store.list_names()), None) if self._store else None
         self._newest_samples: int | None = None
-        if self._store:
-            self.last = next(reversed(self._store.list_names()), None)
         self._monitor = keep_best_monitor(self.job, self.context)
         if self._monitor and self.context.restored:
             # `review_old_scores` forgets this value if it is one of another metric.
@@ -178,12 +174,8 @@ class Checkpointer:
     async def begin(self, samples: int, steps: int, over: bool, preempting: bool) -> None:
         """Begin a checkpoint, while no update is under way, once the one before it is complete.
 
-        Args:
-            samples: The samples done.
-            steps: The steps taken.
-            over: Training ends here.
-            preempting: The job ends here. Rather than wait for a validation that can be deferred, this drops the
-                checkpoint before.
+        With `over`, the training ends here. With `preempting`, the job does: rather than wait for a validation that
+        can be deferred, this then drops the checkpoint before.
         """
         if self._draft is not None and preempting and self.validation.can_defer:
             self._discard()
@@ -290,17 +282,16 @@ class Checkpointer:
     def _add(self, name: str, tree: Tree) -> None:
         assert self._draft is not None
         with self.transport.trace.span("saving"):
-            self._draft.open_file(name)
-            for piece in SerializedTree(tree):
-                self._draft.write(piece)
-            self._draft.close_file()
+            self._draft.write_tree(name, tree)
 
     def _finish(self) -> None:
         """Add the record, now that no validation is under way, and complete the checkpoint in the background."""
         if self._draft is None:
             return
-        best = self._is_best()
-        if self._is_only_for_best and not best:
+        best = self._monitor is not None and self._at_end and self._monitor.is_better(self._last_score(), self.best)
+        if best:
+            self.best = self._last_score()
+        elif self._is_only_for_best:
             self._discard()
             return
         with self.transport.trace.span("saving"), self._tolerate_unsavable_state():
@@ -324,16 +315,6 @@ class Checkpointer:
             "keep_best": self._monitor and self._monitor.name,
             "keep_best_mode": self._monitor and self._monitor.mode,
         }
-
-    def _is_best(self) -> bool:
-        """Whether this is the end of an epoch, the best so far by --keep-best; sets `best`."""
-        if self._monitor is None or not self._at_end:
-            return False
-        value = self._last_score()
-        better = self._monitor.is_better(value, self.best)
-        if better:
-            self.best = value
-        return better
 
     def _write(self, draft: CheckpointDraft, about: dict[str, Any], best: bool, seconds: float) -> None:
         """Complete the checkpoint, on a background thread. If that fails, as on a full disk, training goes on."""
@@ -388,10 +369,7 @@ class Checkpointer:
     def make_preemption_error(self, signal: str, samples: int, is_stuck: bool = False) -> NnloError:
         """Make the error with which a preempted job ends. Its exit code is 85 only if a checkpoint has all the work.
 
-        Args:
-            signal: What has stopped the job.
-            samples: The samples that are done.
-            is_stuck: Whether a validation that does not end keeps the job from its checkpoint.
+        `is_stuck` says that a validation that does not end keeps the job from its checkpoint.
         """
         restore = self._restore_flag
         if self.fault is None and self._newest_samples == samples:
@@ -458,15 +436,13 @@ class CheckpointTiming:
     def is_due(self, epochs: int, seconds: float) -> bool:
         """Whether a checkpoint is due after so many epochs and seconds. It then stays due until `note_saved`."""
         if epochs > self._epochs:
-            self._is_epoch_due |= self._is_epoch_saved(epochs, seconds)
+            if interval := self._interval_epochs:
+                self._is_epoch_due |= epochs // interval > self._epochs // interval
+            elif self._follows_epochs:
+                self._is_epoch_due |= self._total_cost + self._next_cost <= _MOST_SHARE * (seconds - self._began)
             self._epochs = epochs
         is_time_up = self._interval_seconds is not None and seconds - self._saved_at >= self._interval_seconds
         return self._is_epoch_due or is_time_up
-
-    def _is_epoch_saved(self, epochs: int, seconds: float) -> bool:
-        if interval := self._interval_epochs:
-            return epochs // interval > self._epochs // interval
-        return self._follows_epochs and self._total_cost + self._next_cost <= _MOST_SHARE * (seconds - self._began)
 
     def note_saved(self, seconds: float) -> None:
         """Note that a checkpoint has the state at this training time."""

@@ -15,7 +15,6 @@ from torch import Tensor, nn
 from nnlo.checkpoint.store import CheckpointDraft, SavedCheckpoint
 from nnlo.io_errors import suppress_bad_file
 from nnlo.model.local_state import decode_tensors, encode_tensors
-from nnlo.storage.serialize import SerializedTree
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.module_state import list_tensors, write_tensors
 from nnlo.tensors.named import compute_checksum, is_plain_dense, named_tensors, saved_name
@@ -26,13 +25,7 @@ CONSTANTS_KEY = "constants"
 
 
 class ConstantsFile:
-    """Adds the constants of one run to its checkpoints.
-
-    Args:
-        module: The model, before the training.
-        layout: Its layout.
-        restored: The checkpoint that the run resumes from, if any.
-    """
+    """Adds the constants of one run to its checkpoints. Create it before the training."""
 
     def __init__(self, module: nn.Module, layout: Layout, restored: SavedCheckpoint | None) -> None:
         sent = {slot.name for slot in (*layout.parameters, *layout.buffers, *layout.counters)}
@@ -58,10 +51,7 @@ class ConstantsFile:
         tensors = list_tensors(self._module)
         changed = _find_differing(tensors, self._checksums)
         checksums = {name: value for name, value in self._checksums.items() if name in tensors and name not in changed}
-        draft.open_file(CONSTANTS_FILE)
-        for piece in SerializedTree(encode_tensors({name: tensors[name] for name in checksums})):
-            draft.write(piece)
-        draft.close_file()
+        draft.write_tree(CONSTANTS_FILE, encode_tensors({name: tensors[name] for name in checksums}))
         return {CONSTANTS_KEY: {"checksums": checksums, "shapes": self._shapes_digest}}
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from itertools import zip_longest
 from pathlib import Path
@@ -193,15 +193,9 @@ def _has_rebatched(saved: Mapping[str, Any], current: Mapping[str, Any]) -> bool
 
 
 def check_provenance(subject: str, saved: Provenance, current: Provenance) -> None:
-    """Warn of each difference between a stored run and the one that goes on from it.
+    """Warn of each difference between a stored run, whose provenance may be empty, and the one that goes on from it.
 
-    Args:
-        subject: What messages begin with, such as the flag and the folder.
-        saved: The provenance of the stored run; empty if it has none.
-        current: That of this run.
-
-    Raises:
-        OptionsError: If the model has other parameters, or another of torch's layers.
+    Raises OptionsError if the model has other parameters, or another of torch's layers. Messages begin with `subject`.
     """
     for difference in _compare_provenance(subject, saved, current):
         LOG.warning("%s: %s", subject, difference)
@@ -240,18 +234,13 @@ def _list_changes(saved: Provenance, current: Provenance) -> Iterator[tuple[str,
     if layers:
         old, new = (replaced or layers)[0]
         yield f"another model, with the layer {old}", new, not replaced
-    changing = [name for run in (saved, current) for name in run.get(CHANGING_IN_LOSS, ())]
-    if _without_settings(saved["loss"], changing) != _without_settings(current["loss"], changing):
+    losses = [saved["loss"], current["loss"]]
+    for name in (*saved.get(CHANGING_IN_LOSS, ()), *current.get(CHANGING_IN_LOSS, ())):  # which a resume restores
+        losses = [re.sub(rf" {re.escape(name)}=(<[^>]*>|\S+)", "", loss) for loss in losses]
+    if losses[0] != losses[1]:
         yield f"the loss {saved['loss']}", current["loss"], True
     if has_other_data(saved, current):
         yield "other training data", "as many samples with other values, or in another order", True
-
-
-def _without_settings(loss: str, names: Collection[str]) -> str:
-    """The description of a loss without these buffers and attributes, whose values a resume restores."""
-    for name in names:
-        loss = re.sub(rf" {re.escape(name)}=(<[^>]*>|\S+)", "", loss)
-    return loss
 
 
 def has_other_data(saved: Provenance, current: Provenance) -> bool:

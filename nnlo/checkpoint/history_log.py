@@ -32,12 +32,7 @@ _FileStamp = tuple[int, int, int] | None
 
 
 class HistoryLog:
-    """Adds the history of one run to its checkpoints.
-
-    Args:
-        record: The name of the file of a checkpoint that holds the rest of the history.
-        keep: How many of the last checkpoints are kept.
-    """
+    """Adds the history of one run to its checkpoints, of which `keep` are kept. The file `record` has the rest."""
 
     def __init__(self, record: str, keep: int) -> None:
         self._record = record
@@ -49,13 +44,8 @@ class HistoryLog:
     def write(self, draft: CheckpointDraft, history: Mapping[str, Any], is_last: bool = False) -> dict[str, Any]:
         """Write the epochs and validations to a checkpoint; if earlier ones have changed, all are written anew.
 
-        Args:
-            draft: The checkpoint. Those before it must be finished or discarded.
-            history: The history so far.
-            is_last: Whether the job ends with this checkpoint.
-
-        Returns:
-            The rest of the history in plain values, for the record.
+        The drafts before it must be finished or discarded. `is_last` says that the job ends with this checkpoint.
+        Returns the rest of the history in plain values, for the record.
         """
         dropped = [logged.drop_changed(history.get(logged.name, []), is_last) for logged in self._lists]
         if any(dropped):

@@ -121,12 +121,9 @@ def load_checkpoint(
 
     Args:
         source: The checkpoint, or the folder whose last one to read.
-        job: The job that resumes.
         context: Rank 0's model and data.
-        files: The job's output files.
         overwrite: Whether the user allows it to replace the files of another run.
         state: The manager. With `keeps_result`, it gets a finished training's history, and the model its weights.
-        callbacks: The job's callbacks.
 
     Returns:
         The checkpoint; None if `--restore auto` finds none.
@@ -269,7 +266,16 @@ def needs_load_hooks(context: RankContext) -> bool:
 
 async def run_hooks_on_all(transport: Transport, job: JobPlan, context: RankContext) -> None:
     """Run the hooks with the weights of the checkpoint that rank 0 has read. Every rank must call this."""
-    first = await run_on_rank_zero(transport, lambda: _read_model(job, context))
+
+    def read_model() -> dict[str, Any]:
+        """Read the first worker's changes to the model, and the weights unless a custom loop loads them itself."""
+        restored = context.restored
+        assert restored is not None
+        with catch_malformed_checkpoint(restored.checkpoint.folder):
+            weights = None if job.kind.is_loop else restored.master.weights
+            return {"weights": weights, "changes": restored.read_local_state()}
+
+    first = await run_on_rank_zero(transport, read_model)
     saved = await broadcast_state(transport, first, transport.rank == 0)
     is_guest = transport.shares_process and transport.rank > 0  # which has the model of rank 0
     has_model = not is_guest and job.topology.nodes[transport.rank].role is not Role.SERVER
@@ -277,17 +283,6 @@ async def run_hooks_on_all(transport: Transport, job: JobPlan, context: RankCont
     context.local_state.note_load_hooks(saved["changes"], saved["changes"].get(ENTRIES_KEY))
     if context.restored:
         context.local_state.write_adopted(context.restored.master.weights["vector"], context.optimized.layout)
-
-
-def _read_model(job: JobPlan, context: RankContext) -> dict[str, Any]:
-    """Read the first worker's changes to the model, and the weights unless a custom loop loads them itself."""
-    restored = context.restored
-    assert restored is not None
-    with catch_malformed_checkpoint(restored.checkpoint.folder):
-        return {
-            "weights": None if job.kind.is_loop else restored.master.weights,
-            "changes": restored.read_local_state(),
-        }
 
 
 def _run_hooks(context: RankContext, saved: dict[str, Any]) -> None:

@@ -29,10 +29,7 @@ _SECTIONS = ("buffers", "counters")
 class LossBufferFit:
     """Replaces the stored buffers of loss modules by those that the job's `layout` has.
 
-    Args:
-        module: The job's model.
-        layout: Its layout.
-        saved: What the checkpoint's fingerprint has under `LOSS_BUFFERS`.
+    `saved` is what the checkpoint's fingerprint has under `LOSS_BUFFERS`.
 
     Attributes:
         missing: After `take_values`, the buffers that the job exchanges, and of which the checkpoint has no values.

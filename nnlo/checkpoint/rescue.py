@@ -46,11 +46,7 @@ class RescueFolder:
     def choose(cls, files: OutputFiles, source: Path | None, job: str, reservations: ExitStack) -> RescueFolder:
         """Return the folder `source` if the run goes on from its own rescue checkpoint, and otherwise a new folder.
 
-        Args:
-            files: The run's output files, whose names are reserved.
-            source: What the run resumes from, if anything.
-            job: The unique name of the job.
-            reservations: Releases a further reservation when it is closed.
+        The names of `files` are reserved for `job` already. `reservations` releases any further reservation.
         """
         # The reservation fails if the earlier job is still running. Its folder then stays its own.
         with suppress(DataError, OptionsError, OSError):

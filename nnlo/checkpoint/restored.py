@@ -28,9 +28,7 @@ from nnlo.training.plan.job_plan import JobPlan
 class RestoredCheckpoint:
     """A checkpoint to resume from. Rank 0's part is read, given today's form and parsed once, here.
 
-    Args:
-        saved: The files.
-        counts_updates: Whether the job that resumes `counts_updates` or `counts_batches`.
+    Give `counts_updates` if the job that resumes `counts_updates` or `counts_batches`.
     """
 
     def __init__(self, saved: SavedCheckpoint, counts_updates: bool = False) -> None:

@@ -64,12 +64,7 @@ class Change(NamedTuple):
 
 @dataclass(frozen=True)
 class SavedScheduler:
-    """A scheduler in a checkpoint.
-
-    Attributes:
-        state: Its `state_dict`.
-        start: The result of `describe_start`.
-    """
+    """A scheduler in a checkpoint: its `state_dict`, and the result of `describe_start`."""
 
     state: Tree
     start: Tree
@@ -132,10 +127,7 @@ class SavedScheduler:
 def describe_start(scheduler: Any, state: Tree, **stepping: object) -> Tree:
     """What a checkpoint keeps of a scheduler as it is before the training. The keys are part of the file format.
 
-    Args:
-        scheduler: The scheduler.
-        state: Its `state_dict`.
-        **stepping: Further settings, such as the interval at which it is stepped.
+    `state` is its `state_dict`. `stepping` has further settings, such as the interval at which it is stepped.
     """
     groups = scheduler.optimizer.param_groups
     in_groups = {key: [group.get(key) for group in groups] for key in _GROUP_SETTINGS if key in groups[0]}

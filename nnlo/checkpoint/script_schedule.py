@@ -39,12 +39,7 @@ _NEEDED_STATE = {"amsgrad": "max_exp_avg_sq", "centered": "grad_avg", "momentum"
 
 
 class _Schedule:
-    """The schedule of one optimizer, in the script and in the checkpoint.
-
-    Args:
-        objects: The script's objects, before anything is loaded into them.
-        saved: The worker's saved state.
-        number: The optimizer's number.
+    """The schedule of optimizer `number`, in the script's `objects` before anything is loaded, and in the checkpoint.
 
     Attributes:
         schedulers: The script's schedulers for the optimizer.
@@ -86,17 +81,16 @@ class _Schedule:
             self._compare()
         if is_used and self._new_rates == self._old_rates:
             self._keep_saved_start(first_use)
-        self.other_settings = self._find_other_settings()
-
-    def _find_other_settings(self) -> list[dict[str, Any]]:
-        groups = self.optimizer.param_groups
-        names = find_changed_params(self._saved.initial_settings, self._objects.initial_settings)
-        cycles_momentum = any("max_momentum" in group for group in (*groups, *self._saved_groups))
-        scheduled = list_scheduled_keys(cycles_momentum) if self._saved_groups else []
-        return [
-            {key: value for key, value in group.items() if name_setting(number, key) in names and key not in scheduled}
-            for number, group in zip(self._groups, groups, strict=True)
+        names = find_changed_params(saved.initial_settings, objects.initial_settings)
+        scheduled = self._list_scheduled_keys() if self._saved_groups else []
+        self.other_settings = [
+            {key: value for key, value in group.items() if name_setting(index, key) in names and key not in scheduled}
+            for index, group in zip(self._groups, self.optimizer.param_groups, strict=True)
         ]
+
+    def _list_scheduled_keys(self) -> list[str]:
+        groups = (*self.optimizer.param_groups, *self._saved_groups)
+        return list_scheduled_keys(any("max_momentum" in group for group in groups))
 
     @property
     def setting_changes(self) -> list[Change]:
@@ -177,8 +171,7 @@ class _Schedule:
         before = [dict(group) for group in groups]
         if self._needs_replay:
             self._replay()
-            cycles_momentum = any("max_momentum" in group for group in (*groups, *self._saved_groups))
-            keys = list_scheduled_keys(cycles_momentum)
+            keys = self._list_scheduled_keys()
         else:
             self._merge()
             keys = ["lr", "initial_lr"] if "initial_lr" in groups[0] else ["lr"]
@@ -277,12 +270,8 @@ def _counts_steps(scheduler: Any) -> bool:
 def follow_script(objects: LoopObjects, saved: SavedScript) -> None:
     """Replace the optimizers' settings and the schedulers in a worker's saved state, where the script's differ.
 
-    Args:
-        objects: The script's objects, before anything is loaded into them.
-        saved: A result of `ScriptStates.read`.
-
-    Raises:
-        OptionsError: If a new schedule cannot be taken to the saved step, or a finished run had other settings.
+    Call this before anything is loaded into `objects`. Raises OptionsError if a new schedule cannot be taken to the
+    saved step, or if a finished run had other settings.
     """
     saved_classes = [class_name for class_name, _ in saved.objects["optimizers"]]
     if saved_classes != [type(optimizer).__name__ for optimizer in objects.first_optimizers]:

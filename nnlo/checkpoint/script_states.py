@@ -22,7 +22,6 @@ from nnlo.combinations import DIVIDED_STATE, OTHER_CHECKPOINT, refuse
 from nnlo.logs import LOG
 from nnlo.loop.data.contents import find_differences
 from nnlo.loop.distributed.checkpoints import load_shards
-from nnlo.loop.optimizer_state import read_saved_groups
 from nnlo.loop.state import LoopState
 from nnlo.loop.values import digest_tree
 from nnlo.migrations.added_parameters import check_optimized_names
@@ -54,7 +53,6 @@ class ScriptStates:
     """Reads the scripts' states from a checkpoint on rank 0. What a worker has not saved comes from the first.
 
     Args:
-        restored: The checkpoint.
         workers: The number of workers that resume.
         batches: The number of batches in a pass over the first loader; 0 if it is not known.
         epoch_steps: How many of these batches, or slices of them, a worker gets.
@@ -80,26 +78,17 @@ class ScriptStates:
         self._positions = {number: self._read(number)["computing"]["loop"]["position"] for number in numbers}
         if not self._has_same_workers:
             self._warn_of_own_states(numbers)
+            logs = self._first["computing"]["loop"]["logs"]
             for number in numbers:
-                if number > workers:
-                    self._keep_logs(self._read(number)["computing"]["loop"])
-        self._step_ratio = self._find_step_ratio(len(numbers), workers, epoch_steps)
+                if number > workers:  # the first worker takes over the epoch's logged sums, so that none are lost
+                    for name, sums in self._read(number)["computing"]["loop"]["logs"].items():
+                        logs[name] = list(map(add, logs.get(name, (0.0, 0.0)), sums))
+        job = restored.checkpoint.fingerprint
+        self._step_ratio = 1.0  # a worker's steps in an epoch, divided by those in the saved run, if that is known
+        if len(numbers) != workers and not job.get("split_batches") and epoch_steps and isinstance(job["batch"], int):
+            self._step_ratio = epoch_steps / math.ceil(job["samples"] / (job["batch"] * len(numbers)))
         self._shard_index = index_shards(restored.checkpoint)
         self.for_roles = LoopCheckpoint(restored, self._reader, {numbers[0]: self._first})
-
-    def _find_step_ratio(self, saved_workers: int, workers: int, epoch_steps: int) -> float:
-        """Return a worker's steps in an epoch, divided by those in the saved run; 1 if that is not known."""
-        job = self._restored.checkpoint.fingerprint
-        if saved_workers == workers or job.get("split_batches") or not (epoch_steps and isinstance(job["batch"], int)):
-            return 1.0
-        saved_steps: int = math.ceil(job["samples"] / (job["batch"] * saved_workers))
-        return epoch_steps / saved_steps
-
-    def _keep_logs(self, dropped: Tree) -> None:
-        """Add the epoch's logged sums of a worker that does not resume to the first worker's, so that none are lost."""
-        logs = self._first["computing"]["loop"]["logs"]
-        for name, sums in dropped["logs"].items():
-            logs[name] = list(map(add, logs.get(name, (0.0, 0.0)), sums))
 
     def _warn_of_own_states(self, numbers: list[int]) -> None:
         first = _digest_own_states(self._first["computing"]["loop"])
@@ -154,11 +143,6 @@ def _digest_own_states(loop: Tree) -> set[tuple[str, int, int]]:
     return {(name, number, digest_tree(state)) for number, (name, state) in enumerate(states)}
 
 
-def _read_saved_rate(optimizer: Tree) -> float | None:
-    rate = next((group.get("lr") for group in read_saved_groups(optimizer)), None)
-    return None if rate is None else float(rate)
-
-
 def load_script_state(state: LoopState, context: RankContext, saved: SavedScript) -> None:
     """Load a result of `ScriptStates.read` into this worker. Raise OptionsError if it does not fit the script."""
     module = context.module
@@ -173,7 +157,9 @@ def load_script_state(state: LoopState, context: RankContext, saved: SavedScript
     upgrade_script_state(saved, state)
     check_optimized_names(module, saved.objects, trains_on=not saved.is_finished)
     state.values.load_state_dict(saved.loop)  # already here, since the function of a LambdaLR may read `run.state`
-    saved.rates = [_read_saved_rate(optimizer) for _, optimizer in saved.objects["optimizers"]]
+    groups = map(saved.read_groups, range(len(saved.objects["optimizers"])))
+    rates = [next((group.get("lr") for group in own), None) for own in groups]
+    saved.rates = [None if rate is None else float(rate) for rate in rates]
     if saved.is_finished and (names := find_differences(saved.contents, state.contents)):
         refuse_finished("restore", f"the saved run had other training data ({names[0]} differs)")
     follow_script(state.objects, saved)

@@ -9,7 +9,7 @@ On a resume, rank 0 verifies the checksums of all saved shards, and each worker 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -19,7 +19,7 @@ from torch import Tensor
 
 from nnlo.checkpoint.store import CheckpointDraft, SavedCheckpoint
 from nnlo.errors import DataError
-from nnlo.storage.serialize import PIECE_BYTES, SerializedTree, StoredTensor, Tree, read_outline
+from nnlo.storage.serialize import PIECE_BYTES, StoredTensor, Tree, read_outline
 from nnlo.tensors.sharded import (
     find_axis,
     is_data_parallel,
@@ -54,10 +54,7 @@ def split_shards(tree: Tree, shards: dict[str, Tree], key: str = "") -> Tree:
 def write_shard(base: Path, number: int, shards: dict[str, Tree]) -> dict[str, Any]:
     """Write the file of worker `number` below the checkpoint folder; returns what `CheckpointDraft.adopt` takes."""
     draft = CheckpointDraft(base)
-    draft.open_file(f"{SHARD_PREFIX}{number}.safetensors")
-    for piece in SerializedTree(shards):
-        draft.write(piece)
-    draft.close_file()
+    draft.write_tree(f"{SHARD_PREFIX}{number}.safetensors", shards)
     return draft.hand_over()
 
 
@@ -94,23 +91,20 @@ class ShardReader:
         self._index = index
         self._read_outline = cache(read_outline)
 
-    def _find_parts(self, key: str, box: Sequence[range]) -> Iterator[Tree]:
-        """The stored parts of a tensor that overlap these indices."""
-        if key not in self._index["table_of"]:
-            return
-        table = self._index["tables"][self._index["table_of"][key]]
-        for column, own in enumerate(box, 1):
-            starts = table[:, column]
-            stops = starts + table[:, column + len(box)]
-            table = table[starts.clamp(min=own.start) < stops.clamp(max=own.stop)]
-        for number in table[:, 0].tolist():
-            yield self._read_outline(Path(self._index["folder"], self._index["names"][number]))[key]
-
     def fill(self, tensor: Tensor, reference: Tree) -> Tensor:
         """Give a tensor the values that a reference stands for."""
         key = reference[_KEY]
-        parts = self._find_parts(key, locate(tensor))
-        copied = sum(copy_overlap(tensor, part["values"], part["start"]) for part in parts)
+        copied = 0
+        if key in self._index["table_of"]:
+            box = locate(tensor)
+            table = self._index["tables"][self._index["table_of"][key]]
+            for column, own in enumerate(box, 1):  # keep the parts that overlap this worker's indices
+                starts = table[:, column]
+                stops = starts + table[:, column + len(box)]
+                table = table[starts.clamp(min=own.start) < stops.clamp(max=own.stop)]
+            for number in table[:, 0].tolist():
+                part = self._read_outline(Path(self._index["folder"], self._index["names"][number]))[key]
+                copied += copy_overlap(tensor, part["values"], part["start"])
         if copied != local_part(tensor).numel():
             raise DataError(f"--restore: the shards do not add up to {key}: all workers have to hold a part of it")
         return tensor

@@ -38,7 +38,7 @@ import tempfile
 import uuid
 import zlib
 from collections.abc import Callable, Collection, Iterable, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
@@ -56,7 +56,7 @@ from nnlo.storage.io.atomic import (
     remove_if_possible,
     unwritable_folder_error,
 )
-from nnlo.storage.serialize import PIECE_BYTES, Tree, TreeReader
+from nnlo.storage.serialize import PIECE_BYTES, SerializedTree, Tree, TreeReader
 
 #: The format that is written. Format 1, which is read too, does not name the order of the samples.
 FORMAT = 2
@@ -84,11 +84,9 @@ class CheckpointDraft:
     system all further writes are ignored, and `finish` raises it.
 
     Args:
-        base: The folder of checkpoints.
         make_room: Deletes an earlier checkpoint, and returns whether there was one to spare.
 
     Attributes:
-        folder: The temporary folder.
         error: The message of that error, or None.
         has_met_full_disk: Whether any step has found no room, even if it succeeded later.
         final_folder: The folder of the complete checkpoint, or None.
@@ -109,7 +107,6 @@ class CheckpointDraft:
         self._attempt(lambda: self.folder.mkdir(parents=True))
 
     def open_file(self, name: str) -> None:
-        """Open a new file."""
 
         def create() -> None:
             self._descriptor = os.open(self.folder / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
@@ -137,6 +134,13 @@ class CheckpointDraft:
             self._files[written.path.name] = {"bytes": written.nbytes}
             self._pending_hashes[written.path.name] = self._threads.start(written.compute_sha256, written.nbytes)
 
+    def write_tree(self, name: str, tree: Tree) -> None:
+        """Write a whole file."""
+        self.open_file(name)
+        for piece in SerializedTree(tree):
+            self.write(piece)
+        self.close_file()
+
     def _complete_files(self) -> None:
         """Sync the files to disk while they are hashed, and wait for their hashes."""
 
@@ -157,11 +161,7 @@ class CheckpointDraft:
     def link(self, source: Path) -> bool:
         """Take over a file of another checkpoint by a hard link, so that it can be continued.
 
-        Args:
-            source: The file, which keeps its name.
-
-        Returns:
-            False if it is gone or read-only, or if the file system has no hard links.
+        Returns False if it is gone or read-only, or if the file system has no hard links.
         """
         try:
             if not os.access(source, os.W_OK):
@@ -181,13 +181,7 @@ class CheckpointDraft:
         return True
 
     def append(self, name: str, data: bytes, file_info: Mapping[str, Any]) -> None:
-        """Append to a file, which is created unless it was linked.
-
-        Args:
-            name: The name of the file.
-            data: What it lacks.
-            file_info: Its entry in the manifest, with the size and the hash of the whole file.
-        """
+        """Append to a file, which is created unless it was linked. `file_info` has the whole file's size and hash."""
 
         def append() -> None:
             with open(self.folder / name, "ab", buffering=0) as file:
@@ -225,21 +219,17 @@ class CheckpointDraft:
         self._attempt(lambda: (self.folder / name).unlink(missing_ok=True))
 
     def finish(self, metadata: Mapping[str, Any], name: str) -> Path:
-        """Write the manifest, sync all files to disk and give the checkpoint its name.
+        """Write the manifest with `metadata`, sync all files to disk, and return the folder, which now has `name`.
 
-        Args:
-            metadata: What the manifest says besides the format and the files.
-            name: The name of its folder.
-
-        Returns:
-            The folder.
-
-        Raises:
-            StorageError: If this or an earlier write failed; the unfinished checkpoint is then deleted.
+        Raises StorageError if this or an earlier write failed; the unfinished checkpoint is then deleted.
         """
         try:
             self._complete_files()
-            self._write_manifest(metadata)
+            text = json.dumps({"format": FORMAT, **metadata, "files": self._files})
+            envelope = {"content": text, "sha256": hashlib.sha256(text.encode()).hexdigest()}
+            self.open_file(MANIFEST_FILE)
+            self.write(json.dumps(envelope).encode())
+            self._attempt(self._close, is_repeatable=False)
             self._sync([self.folder / MANIFEST_FILE, self.folder])
             if self.error is None and self.has_met_full_disk:
                 self._read_back()
@@ -251,14 +241,6 @@ class CheckpointDraft:
             raise StorageError(self.error)
         self.final_folder = self._base / name
         return self.final_folder
-
-    def _write_manifest(self, metadata: Mapping[str, Any]) -> None:
-        content = {"format": FORMAT, **metadata, "files": self._files}
-        text = json.dumps(content)
-        envelope = {"content": text, "sha256": hashlib.sha256(text.encode()).hexdigest()}
-        self.open_file(MANIFEST_FILE)
-        self.write(json.dumps(envelope).encode())
-        self._attempt(self._close, is_repeatable=False)
 
     def _sync(self, paths: Iterable[Path]) -> None:
         for path in paths:
@@ -336,7 +318,6 @@ class CheckpointStore:
             self._remove(leftover.name)  # by renaming it first, so that a job that was cut off cannot commit it
 
     def next_name(self) -> str:
-        """The name for the next checkpoint."""
         names = self.list_names()
         return f"{int(names[-1]) + 1 if names else 1:06d}"
 
@@ -447,11 +428,6 @@ class SavedCheckpoint:
         """The folder and the run of a checkpoint that was saved without `--checkpoint`; None for any other."""
         return self.manifest.get("rescue")
 
-    @staticmethod
-    def is_checkpoint(path: Path) -> bool:
-        """Whether `path` is a checkpoint itself, not a folder of checkpoints."""
-        return is_file(path / MANIFEST_FILE)
-
     def verify(self) -> None:
         """Read all files. Raises DataError if one of them is damaged or missing."""
         with closing(_HashingThreads()) as threads:
@@ -544,25 +520,19 @@ def _read_manifest(folder: Path) -> dict[str, Any]:
 
 def list_checkpoints(base: Path) -> list[Path]:
     """The checkpoints in the folder `base`, oldest first; only `base` if it is a checkpoint. Raises DataError."""
-    if SavedCheckpoint.is_checkpoint(base):
+    if is_file(base / MANIFEST_FILE):
         return [base]
     return [base / name for name in CheckpointStore(base).list_names()]
 
 
 def find_latest_checkpoint(base: Path) -> SavedCheckpoint | None:
-    """Find the checkpoint to resume from; damaged ones are skipped with a warning.
-
-    Args:
-        base: A folder of checkpoints, or a checkpoint.
-
-    Returns:
-        The latest that is intact; None if there are none.
+    """The latest intact one of `list_checkpoints`, or None if there are none; damaged ones are skipped with a warning.
 
     Raises:
         DataError: If all are damaged.
         FileSystemError: After lasting I/O errors, which do not show that a checkpoint is damaged.
     """
-    if SavedCheckpoint.is_checkpoint(base):
+    if is_file(base / MANIFEST_FILE):
         return _open_verified(base)
     names = CheckpointStore(base).list_names()
     errors = []
@@ -612,10 +582,9 @@ class _HashingThreads:
         if nbytes <= SHORT_BYTES:
             return work
         try:
-            future: Future[T] = self._executor.submit(work)
+            return self._executor.submit(work).result
         except RuntimeError:  # Python is exiting, and starts no more threads
             return work
-        return future.result
 
     def close(self) -> None:
         """Drop the work that has not begun."""

@@ -172,7 +172,6 @@ async def _align_generators(
 
     Args:
         transport: All ranks of the job. Their generators get the state of rank 0's.
-        job: The job.
         earlier: The stored settings of the run to resume, if any. Its initial generator state takes precedence.
         cleanup: Rewinds the generator after a trial, so that a search does not depend on the order of its trials.
     """

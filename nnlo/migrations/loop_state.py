@@ -24,12 +24,7 @@ _LATER_COUNTS = ("phase", "first_epoch", "first_step", "start", "backward_passes
 
 
 class WorkerReader:
-    """Reads the workers' states from a checkpoint, in today's form.
-
-    Args:
-        restored: The checkpoint.
-        batches: The number of batches in a pass over the first loader; 0 if it is not known.
-    """
+    """Reads the workers' states in today's form. A pass over the first loader has `batches`; 0 if that is not known."""
 
     def __init__(self, restored: RestoredCheckpoint, batches: int) -> None:
         self._restored = restored

@@ -76,12 +76,8 @@ def upgrade_fit_schedule(
     """Give the controller's part of a checkpoint its "schedule", if it lacks one.
 
     Args:
-        restored: The checkpoint.
-        job: The job that resumes.
-        context: Rank 0's model and data.
         schedule: The job's own, as `TrainingController.note_schedule` keeps it.
-        configs: The job's schedulers.
-        groups: The parameter groups that they have been created for; empty without schedulers.
+        groups: The parameter groups that the job's schedulers have been created for; empty without schedulers.
     """
     control = restored.master.controller
     if "schedule" in control:
@@ -120,7 +116,6 @@ def infer_start(state: Tree, scheduler: Any, own: Tree, has_other_rate: bool, wa
 
     Args:
         state: The saved `state_dict`.
-        scheduler: The script's scheduler.
         own: The result of `describe_start` for `scheduler`.
         has_other_rate: Whether the initial rates differ. Only then do other settings count as a new schedule.
         warn: Gets a warning if other settings do not count.

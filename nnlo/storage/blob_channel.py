@@ -31,11 +31,7 @@ class Timeout(Protocol):
 class BlobChannel:
     """Exchanges messages of any length with a peer, in chunks. Its coroutines raise `PeerLost` if the peer is lost.
 
-    Args:
-        transport: The group of both ranks.
-        peer: The other rank.
-        timeout: Evicts the peer if it is silent for too long; None to wait without limit.
-        tag: The channel's tag.
+    `timeout` evicts the peer if it is silent for too long. Without one, the channel waits without limit.
     """
 
     def __init__(self, transport: Transport, peer: int, timeout: Timeout | None = None, tag: int = tags.BLOBS) -> None:
@@ -107,10 +103,7 @@ class BlobChannel:
         memory = self._channel.incoming.numpy().data
         while header is not None:
             consume(memory[HEADER_BYTES : header.nbytes])
-            if header.count:
-                header = await self._receive_chunk()
-            else:
-                header = None
+            header = await self._receive_chunk() if header.count else None
 
     async def receive_all(self) -> bytes:
         """Receive the next message in one piece."""

@@ -122,14 +122,11 @@ def list_layers(module: nn.Module) -> list[str]:
 
 def find_changed_layer(saved: Sequence[str], current: Sequence[str]) -> tuple[str, str] | None:
     """The first two results of `list_layers` that differ, but for those that give the same in eval mode."""
-    for old, new in zip_longest(_list_active(saved), _list_active(current), fillvalue="none"):
+    active = ([one for one in layers if not one.startswith(("Dropout", "Identity"))] for layers in (saved, current))
+    for old, new in zip_longest(*active, fillvalue="none"):
         if old != new and not any(layer.startswith(("Lazy", "SyncBatchNorm")) for layer in (old, new)):
             return old, new
     return None
-
-
-def _list_active(layers: Sequence[str]) -> list[str]:
-    return [layer for layer in layers if not layer.startswith(("Dropout", "Identity"))]
 
 
 def take_stable_fingerprint(read: Callable[[], list[list[float]]]) -> DataFingerprint:

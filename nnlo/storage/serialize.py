@@ -233,11 +233,7 @@ def read_outline(path: Path) -> Tree:
 
 
 class TreeReader:
-    """Reads a safetensors file piece by piece, each tensor straight into memory of its own.
-
-    Args:
-        source: What error messages call the file.
-    """
+    """Reads a safetensors file piece by piece, each tensor straight into memory of its own. Errors name `source`."""
 
     def __init__(self, source: str) -> None:
         self._source = source
@@ -351,18 +347,12 @@ def _encode(value: Tree, tensors: dict[str, Tensor]) -> Any:
     if isinstance(value, tuple):
         return {_TUPLE: [_encode(item, tensors) for item in value]}
     if isinstance(value, dict):
-        return _encode_mapping(value, tensors)
+        if all(isinstance(key, str) for key in value) and not value.keys() & {_TENSOR, _TUPLE, _NUMBERED}:
+            return {key: _encode(item, tensors) for key, item in value.items()}
+        if not all(isinstance(key, (str, int)) for key in value):
+            raise TypeError("the keys of a checkpoint are text and whole numbers")
+        return {_NUMBERED: [[key, _encode(item, tensors)] for key, item in value.items()]}
     raise TypeError(f"{type(value).__name__} cannot be saved: use numbers, text, tensors, lists, tuples and dicts")
-
-
-def _encode_mapping(value: dict[Any, Tree], tensors: dict[str, Tensor]) -> Any:
-    """An object if all keys are strings that cannot be mistaken for one of the special keys, else a list of pairs."""
-    has_plain_keys = all(isinstance(key, str) for key in value) and not (value.keys() & {_TENSOR, _TUPLE, _NUMBERED})
-    if has_plain_keys:
-        return {key: _encode(item, tensors) for key, item in value.items()}
-    if not all(isinstance(key, (str, int)) for key in value):
-        raise TypeError("the keys of a checkpoint are text and whole numbers")
-    return {_NUMBERED: [[key, _encode(item, tensors)] for key, item in value.items()]}
 
 
 def _decode(value: Any, tensors: Mapping[str, Tensor | StoredTensor]) -> Tree:

@@ -238,14 +238,14 @@ def temporary_path(target: Path) -> Path:
 def remove_stale_files(folder: Path, reserved: Iterable[Path] = ()) -> None:
     """Remove the unfinished files of a folder that are a day old, or whose process on this host has ended.
 
-    Args:
-        folder: The folder, which need not exist.
-        reserved: Files that no other job writes now. Their unfinished versions are removed, whichever host left them.
+    The folder need not exist. No other job writes the `reserved` files now, so their unfinished versions are removed,
+    whichever host left them.
     """
     targets = {_digest(path.name) for path in reserved}
     for path in folder.glob(f"{TEMPORARY_PREFIX}*"):
         name = _NAME_PATTERN.match(path.name)
-        is_abandoned = name is not None and (name["target"] in targets or _has_writer_ended(name))
+        has_ended = name and name["host"] == _identify_host() and not psutil.pid_exists(int(name["pid"]))
+        is_abandoned = has_ended or (name and name["target"] in targets)
         with suppress(OSError):
             if not is_abandoned and time.time() - path.stat().st_mtime <= _STALE_SECONDS:
                 continue
@@ -253,10 +253,6 @@ def remove_stale_files(folder: Path, reserved: Iterable[Path] = ()) -> None:
                 shutil.rmtree(path)
             else:
                 path.unlink()
-
-
-def _has_writer_ended(name: re.Match[str]) -> bool:
-    return name["host"] == _identify_host() and not psutil.pid_exists(int(name["pid"]))
 
 
 def _identify_host() -> str:

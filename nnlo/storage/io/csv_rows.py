@@ -14,13 +14,9 @@ _FORMULA = re.compile(r"'*(\s*[=+\-@]|[\t\r])")
 
 
 def csv_row(values: Iterable[Any]) -> str:
-    """Format a row of a CSV file.
+    """A row with a newline at its end. It can be encoded as UTF-8, even if it has a file name that cannot.
 
-    Args:
-        values: The cells. None and NaN are empty. Text that begins with =, +, - or @ gets an apostrophe in front.
-
-    Returns:
-        The row, with a newline at its end. It can be encoded as UTF-8, even if it has a file name that cannot.
+    None and NaN are empty cells. Text that begins with =, +, - or @ gets an apostrophe in front.
     """
     text = io.StringIO()
     csv.writer(text, lineterminator="\r\n").writerow(map(_cell, values))  # so that cells with either are quoted

@@ -31,13 +31,7 @@ def copy_to_host(value: Any) -> Any:
 
 @dataclass(frozen=True)
 class ExampleCall:
-    """The arguments of a call of a model, on the CPU.
-
-    Attributes:
-        args: The positional arguments.
-        kwargs: The keywords.
-        batch_axes: For each tensor in them, the axes that grow with the batch.
-    """
+    """The arguments of a call of a model, on the CPU. `batch_axes`: for each tensor, those that grow with the batch."""
 
     args: tuple[Any, ...]
     kwargs: Mapping[str, Any]

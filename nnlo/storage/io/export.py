@@ -243,32 +243,21 @@ class ModelExporter:
                 with suppress(Exception):
                     self._trace(module, _export_program)
                     fix = "torch can export it, so use torch-export in place of onnx"
-            raise OptionsError(
-                f"--export {name}: the model cannot be exported ({_describe_root_cause(error)}): {fix}"
-            ) from error
+            cause: BaseException = error
+            while cause.__cause__ is not None:
+                cause = cause.__cause__
+            reason = describe_with_location(cause)
+            raise OptionsError(f"--export {name}: the model cannot be exported ({reason}): {fix}") from error
 
     def _trace(self, module: nn.Module, export: Callable[[nn.Module, ExampleCall], T]) -> T:
         with _silence_exporters(), torch.random.fork_rng(devices=[]), redirect_default_device(HOST):
-            clone = _clone_unshared(module)
+            clone = deep_copy(module).cpu()
+            move_attributes(clone, HOST)
+            for submodule in clone.modules():  # a view of a larger tensor would be saved with all of it
+                for name, buffer in list(submodule.named_buffers(recurse=False, remove_duplicate=False)):
+                    setattr(submodule, name, buffer.clone())
             with eval_without_grad(clone):
                 return export(*self._call.bind(clone))
-
-
-def _describe_root_cause(error: BaseException) -> str:
-    """The first cause of an error, with the line of the model where it is known."""
-    while error.__cause__ is not None:
-        error = error.__cause__
-    return describe_with_location(error)
-
-
-def _clone_unshared(module: nn.Module) -> nn.Module:
-    """A copy on the CPU with no parameter or buffer that is a view of a larger tensor, which would be saved whole."""
-    clone = deep_copy(module).cpu()
-    move_attributes(clone, HOST)
-    for submodule in clone.modules():
-        for name, buffer in list(submodule.named_buffers(recurse=False, remove_duplicate=False)):
-            setattr(submodule, name, buffer.clone())
-    return clone
 
 
 #: Loggers whose warnings are for developers of torch.

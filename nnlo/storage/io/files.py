@@ -37,17 +37,10 @@ def file_stem(model_name: str, trial_name: str | None) -> str:
 
 
 def check_writable(folder: Path, paths: Iterable[Path], overwrite: bool, subject: str, advice: str) -> None:
-    """Check that files could be written, and remove what killed runs have left in their folder.
+    """Raise OptionsError unless the files could be written, and remove what killed runs have left in their folder.
 
-    Args:
-        folder: The folder, which is not created.
-        paths: The files.
-        overwrite: Whether they may exist.
-        subject: What an error message begins with, such as the flag.
-        advice: What the message advises if they exist.
-
-    Raises:
-        OptionsError: If they could not be written.
+    The folder is not created. A message begins with `subject`, such as the flag. It has the `advice` if files exist
+    that the caller may not `overwrite`.
     """
     existing = folder.absolute()
     try:

@@ -53,40 +53,28 @@ def read_histories(paths: Sequence[Path]) -> dict[Path, dict[str, Any]]:
     """
     histories = {}
     for path in paths:
-        document = _read_document(path)
-        if not _is_other_output(document):
-            histories[path] = _check_history(path, document)
+        try:
+            document = json.loads(path.read_text(encoding="utf-8"))
+        except OSError as error:
+            raise DataError(f"{path}: cannot read ({error.strerror}): name a file ...{_HISTORY_ENDING}") from None
+        except (ValueError, RecursionError):
+            raise DataError(f"{path}: not a JSON file: name a file ...{_HISTORY_ENDING}") from None
+        keys = set(document) if isinstance(document, dict) else set()
+        if "epochs" not in keys and ({"model", "weights"} <= keys or "traceEvents" in keys):
+            continue  # written by --evaluate or --timeline
+        if not _is_history(document):
+            raise _no_history_error(path)
+        if not (document["epochs"] or document.get("steps")):
+            outcome = document.get("outcome", "no outcome")
+            raise DataError(f"{path}: the run ended before its first epoch did ({outcome})")
+        histories[path] = document
     if not histories:
         raise _no_history_error(paths[0])
     return histories
 
 
-def _is_other_output(document: Any) -> bool:
-    """Whether `--evaluate` or `--timeline` has written this document."""
-    if not isinstance(document, Mapping) or "epochs" in document:
-        return False
-    return {"model", "weights"} <= document.keys() or "traceEvents" in document
-
-
 def _no_history_error(path: Path) -> DataError:
     return DataError(f"{path}: not the history of a run: name a file ...{_HISTORY_ENDING}")
-
-
-def _read_document(path: Path) -> Any:
-    try:
-        return json.loads(path.read_text(encoding="utf-8"))
-    except OSError as error:
-        raise DataError(f"{path}: cannot read ({error.strerror}): name a file ...{_HISTORY_ENDING}") from None
-    except (ValueError, RecursionError):
-        raise DataError(f"{path}: not a JSON file: name a file ...{_HISTORY_ENDING}") from None
-
-
-def _check_history(path: Path, history: Any) -> dict[str, Any]:
-    if not _is_history(history):
-        raise _no_history_error(path)
-    if not (history["epochs"] or history.get("steps")):
-        raise DataError(f"{path}: the run ended before its first epoch did ({history.get('outcome', 'no outcome')})")
-    return dict(history)
 
 
 def _is_history(document: Any) -> bool:

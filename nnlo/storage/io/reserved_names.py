@@ -39,13 +39,7 @@ def reserve_stem(folder: Path, stem: str, job: str, advice: str, stack: ExitStac
     """Reserve the names in `folder` that begin with `stem`, until `stack` is closed.
 
     The folder is created if necessary, and removed again if it stays empty. Lock files of dead jobs are removed.
-
-    Args:
-        folder: The folder of the files.
-        stem: What their names begin with.
-        job: The unique name of the job.
-        advice: What an error advises besides ending the other job.
-        stack: Releases the names when it is closed.
+    `job` is the job's unique name, and `advice` what an error advises besides ending the other job.
 
     Raises:
         OptionsError: If another job has the names, or the folder cannot be written.

@@ -9,14 +9,10 @@ from typing import Any
 
 
 def to_json_value(value: Any, keep_non_finite: bool = False) -> Any:
-    """Convert a value to the types of JSON.
+    """A copy of a value in the types of JSON, which shares no list or dictionary with it.
 
-    Args:
-        value: Anything. Arrays and tensors become lists or numbers; keys and values of other types become text.
-        keep_non_finite: Keep NaN and infinities, which only Python's parser reads. By default they become None.
-
-    Returns:
-        A copy that shares no list or dictionary with `value`.
+    Arrays and tensors become lists or numbers; keys and values of other types become text. NaN and infinities, which
+    only Python's parser reads, become None unless `keep_non_finite`.
     """
     if isinstance(value, float):
         return float(value) if keep_non_finite or math.isfinite(value) else None
