@@ -71,15 +71,13 @@ def search(argv: Sequence[str] | None = None) -> None:
     """Run the search that a command line describes. All ranks call this."""
     with SearchWarnings():
         parser = command()
-        _search(parser, run_on_all_sync(lambda: with_test_files(parser.parse(argv)), undo=lambda _: None))
+        _search(parser, run_on_all_sync(lambda: with_test_files(parser.parse(argv))))
 
 
 @hold_sigusr1()
 def _search(parser: Command, user_options: Values) -> None:
     comm = world_comm()
-    config = run_on_all_sync(
-        lambda: SearchConfig(parser, user_options, comm, waits_for_device=True), undo=lambda _: None
-    )
+    config = run_on_all_sync(lambda: SearchConfig(parser, user_options, comm, waits_for_device=True))
     config.follow_rank_zero(comm)
     assignment = None
     if config.blocks is not None:
@@ -87,9 +85,9 @@ def _search(parser: Command, user_options: Values) -> None:
     elif count_devices():
         take_device_early(comm, config.resolved.layers)
     selects_compiled = _ask_for_compiled_optimizer(config)
-    run_on_all_sync(lambda: config.complete(selects_compiled), undo=lambda _: None)
+    run_on_all_sync(lambda: config.complete(selects_compiled))
     space = config.space = _load_space(config)
-    plan = run_on_all_sync(lambda: config.build_plan(space), undo=lambda _: None)
+    plan = run_on_all_sync(lambda: config.build_plan(space))
     has_test_data = user_options.get("test_data") is not None
     if has_test_data:
         point = list_probe_points(space)[0]
@@ -134,7 +132,7 @@ def _load_space(config: SearchConfig) -> Space:
 
     if recorded := broadcast_result(record):
         return space_from_json(recorded)
-    return run_on_all_sync(config.load_space, undo=lambda _: None)
+    return run_on_all_sync(config.load_space)
 
 
 @keep_backend()

@@ -94,7 +94,7 @@ def make_manager(
         return resolved
 
     with RunWarnings() as warnings:
-        resolved = run_on_all_sync(load, undo=lambda _: None)
+        resolved = run_on_all_sync(load)
         test_files = None
         if user_options.get("test_data") is not None:
             test_files = HeldOutFiles(command_line, user_options, resolved)
@@ -173,7 +173,7 @@ def predict(command_line: Command, user_options: Values) -> None:
     for name in ("check_data", "dry_run", "test_data"):
         if user_options.get(name):
             raise OptionsError(f"{flag_of(name)} is for a training: drop it or --predict")
-    run_on_all_sync(lambda: start_log(user_options), undo=lambda _: None)
+    run_on_all_sync(lambda: start_log(user_options))
     if paths := write_predictions(command_line, user_options, world_comm()):
         print(f"predictions for {pluralize(len(paths), 'file')}:", *paths, sep="\n  ", flush=True)
 
@@ -185,7 +185,7 @@ def train(argv: Sequence[str] | None = None, command_line: Command | None = None
     """
     command_line = command_line or command()
     with RunWarnings() as warnings:
-        user_options = run_on_all_sync(lambda: with_test_files(command_line.parse(argv)), undo=lambda _: None) | fixed
+        user_options = run_on_all_sync(lambda: with_test_files(command_line.parse(argv))) | fixed
     if user_options.get("predict") is not None:
         predict(command_line, user_options)
         return

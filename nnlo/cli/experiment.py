@@ -147,7 +147,7 @@ def run_experiment(arguments: ExperimentArguments) -> None:
     if arguments.virtual:
         planner = load_planner(arguments)
     else:
-        planner = run_on_all_sync(partial(load_planner, arguments), undo=lambda _: None)
+        planner = run_on_all_sync(partial(load_planner, arguments))
     broadcast: Callable[[Any], Any] = operator.call if arguments.virtual else broadcast_result
     train_all_runs(planner, broadcast, partial(train_run_by_name, arguments), arguments.processes)
 

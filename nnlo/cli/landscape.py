@@ -130,7 +130,7 @@ def _report(results: dict[str, Any], folder: Path) -> None:
 
 def run_landscape(argv: Sequence[str] | None) -> None:
     """Do what the command line asks for; all ranks call this."""
-    analysis, folder = run_on_all_sync(partial(_prepare, argv), undo=lambda _: None)
+    analysis, folder = run_on_all_sync(partial(_prepare, argv))
 
     async def measure(transport: Transport) -> None:
         results = await analysis.run(transport)

@@ -51,7 +51,8 @@ async def raise_on_all(transport: Transport, error: Exception | None) -> None:
     It has the type of the first error in rank order, and joins the different messages of that type. Errors that are not
     of this library take precedence: the first rank that has one raises it, which ends the job.
     """
-    values = await all_gather_object(transport, None if error is None else [_error_class_name(error), str(error)])
+    own_name = next((kind.__name__ for kind in _ERROR_CLASSES if isinstance(error, kind)), None)
+    values = await all_gather_object(transport, None if error is None else [own_name, str(error)])
     failures = [failure for failure in values if failure is not None]
     if not failures:
         return
@@ -65,11 +66,6 @@ async def raise_on_all(transport: Transport, error: Exception | None) -> None:
     agreed = kind("; ".join(messages)[:MAX_MESSAGE_LENGTH])
     agreed.agreed = True
     raise agreed from error
-
-
-def _error_class_name(error: Exception) -> str | None:
-    """The name of the class that all ranks raise for `error`; None if it is not of this library."""
-    return next((kind.__name__ for kind in _ERROR_CLASSES if isinstance(error, kind)), None)
 
 
 async def run_on_all(transport: Transport, work: Callable[[], T]) -> T:
@@ -106,7 +102,7 @@ def run_everywhere(world: World, main: Main[T]) -> T:
     return results[0]
 
 
-def run_on_all_sync(work: Callable[[], T], undo: Callable[[T], None]) -> T:
+def run_on_all_sync(work: Callable[[], T], undo: Callable[[T], None] = lambda _: None) -> T:
     """Like `run_on_all`, but a plain function, to be called outside of roles on all ranks that the launcher started.
 
     If `work` fails on another rank, `undo` is called with this rank's result.

@@ -152,11 +152,8 @@ class Channel(Waitable):
     def isend(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
         """Start sending `nbytes` bytes of `memory`, which begins with a header; other channels may be sending it too.
 
-        Args:
-            memory: The message, uint8, in memory of the transport.
-            nbytes: Its length.
-            until_taken: Whether the send is ready only once the peer has called `post_recv` for this message, even if
-                the message could be buffered before (MPI's synchronous mode).
+        `memory` is uint8, in memory of the transport. With `until_taken`, the send is ready only once the peer has
+        called `post_recv` for this message, even if the message could be buffered before (MPI's synchronous mode).
         """
 
     def send_ahead(self, memory: Tensor, start: int) -> SendRequest:
@@ -330,7 +327,6 @@ class Transport(ABC):
 
     @property
     def size(self) -> int:
-        """The number of ranks in the group."""
         return len(self.peers)
 
     @property
@@ -368,8 +364,6 @@ class Transport(ABC):
         """A split channel, which the peer opens too; None on both ends if it would save no copy.
 
         Args:
-            peer: The other end.
-            tag: As for `channel`.
             body: The bytes of a message that are its body. What follows them is not sent.
             target: Where bodies arrive, uint8 in memory of the transport; `incoming` then has only the heads.
         """
@@ -415,17 +409,9 @@ class Transport(ABC):
 
     @abstractmethod
     async def wait(self, sources: Sequence[Waitable], deadline: float | None = None) -> list[Waitable]:
-        """Wait until a source is ready.
+        """Wait until a source is ready, and return all that are; none if `clock` reaches the `deadline` first.
 
-        Args:
-            sources: What to wait for.
-            deadline: The time on `clock` at which to stop waiting; None for no limit.
-
-        Returns:
-            All sources that are ready; an empty list if the deadline passes first.
-
-        Raises:
-            PeerLost: If a source is a collective that can no longer complete, since one of its ranks is lost.
+        Raises PeerLost if a source is a collective that can no longer complete, since one of its ranks is lost.
         """
 
     @abstractmethod

@@ -20,7 +20,7 @@ import warnings
 from collections.abc import Iterator
 from contextlib import suppress
 from importlib.util import find_spec
-from itertools import chain, pairwise
+from itertools import pairwise
 from pathlib import Path
 
 from nnlo.runtime.launcher import is_size_unknown, launched_size
@@ -54,11 +54,17 @@ def offer_torch_address() -> None:
 
 def _list_imported_packages() -> Iterator[str]:
     """The top-level packages in the import statements of the script, and of the Python files on the command line."""
-    for node in chain.from_iterable(map(_parse, _read_sources())):
-        if isinstance(node, ast.Import):
-            yield from (alias.name.partition(".")[0] for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
-            yield node.module.partition(".")[0]
+    for source in _read_sources():
+        try:
+            with warnings.catch_warnings(action="ignore"):  # Python has warned of its invalid escapes already
+                tree = ast.parse(source)
+        except (SyntaxError, ValueError):
+            continue
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Import):
+                yield from (alias.name.partition(".")[0] for alias in node.names)
+            elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
+                yield node.module.partition(".")[0]
 
 
 def _read_sources() -> Iterator[str | bytes]:
@@ -71,12 +77,3 @@ def _read_sources() -> Iterator[str | bytes]:
         if file.endswith(".py"):
             with suppress(OSError):
                 yield Path(file).read_bytes()
-
-
-def _parse(source: str | bytes) -> list[ast.AST]:
-    """All nodes of a program; none if the source is no program."""
-    try:
-        with warnings.catch_warnings(action="ignore"):  # Python has warned of its invalid escapes already
-            return list(ast.walk(ast.parse(source)))
-    except (SyntaxError, ValueError):
-        return []

@@ -77,7 +77,6 @@ class TorchGroup:
     """The ranks of torch's default group; memory that is not on `device` is copied there and back.
 
     Args:
-        device: Where the collectives run.
         is_borrowed: Whether the default group is the script's, and so stays open.
         own: A second group of the same ranks, which carries the collectives in place of the default group.
         unasked: Watches the default group, if there is such a second group.
@@ -204,8 +203,7 @@ async def create_torch_group(
         trial.item()
 
     try:
-        interface = on_loopback() if is_local else nullcontext()
-        with interface:
+        with on_loopback() if is_local else nullcontext():
             await _await_joining(world, backend, _start_joining(join), start_timeout)
     except OptionsError:
         own_groups.clear()
@@ -315,14 +313,8 @@ async def _await_joining(world: Transport, backend: str, own: futures.Future[str
             notice_after = math.inf
             others = f" and {len(stuck) - 1} more" if stuck[1:] else ""
             limit = f"the limit is {seconds:g} s" if seconds < math.inf else "there is no limit"
-            LOG.warning(
-                "still waiting for %s to start, in %s%s; %s (--stall-timeout)",
-                backend,
-                stuck[0],
-                others,
-                limit,
-                extra=EACH_TIME,
-            )
+            waiting = f"still waiting for {backend} to start, in {stuck[0]}{others}"
+            LOG.warning("%s; %s (--stall-timeout)", waiting, limit, extra=EACH_TIME)
     if faults:
         raise OptionsError(faults[0])
 

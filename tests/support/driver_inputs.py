@@ -26,7 +26,7 @@ Driver = Callable[..., str]
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The current folder: two HDF5 files, lists of good and of bad ones, and no MPI."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(TrainingDriver, "run_on_all_sync", lambda work, undo: work())
+    monkeypatch.setattr(TrainingDriver, "run_on_all_sync", lambda work, undo=None: work())
     monkeypatch.setattr(TrainingDriver, "world_comm", lambda: None)
     for name in RANK_VARIABLES:
         monkeypatch.delenv(name, raising=False)

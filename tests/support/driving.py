@@ -29,7 +29,7 @@ def write_h5(name: str, **arrays: np.ndarray[Any, Any]) -> None:
 def prepare_folder(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """train.list and val.list of two files of 40 and 20 samples, and no MPI."""
     monkeypatch.chdir(folder)
-    monkeypatch.setattr(TrainingDriver, "run_on_all_sync", lambda work, undo: work())
+    monkeypatch.setattr(TrainingDriver, "run_on_all_sync", lambda work, undo=None: work())
     monkeypatch.setattr(TrainingDriver, "world_comm", lambda: None)
     for name in RANK_VARIABLES:
         monkeypatch.delenv(name, raising=False)

@@ -43,7 +43,6 @@ class HostedCoordinator:
     Attributes:
         waiting: What it waits for; nothing, once it has ended.
         has_ended: Whether it has returned, or raised an error that all ranks raise.
-        result: What it has returned.
     """
 
     def __init__(
@@ -81,7 +80,6 @@ class HostingEngine(ProgressEngine):
     """The progress engine of a job in which every rank trains. On rank 0, each wait also runs the coordinator.
 
     Attributes:
-        coordinator: On rank 0, the coordinator.
         needs_coordinator: Whether the loss of rank 0 ends this rank.
     """
 
@@ -188,12 +186,7 @@ class Loopback:
 
 
 class JointTransport(Transport):
-    """A worker's end of a group that includes the coordinator.
-
-    Args:
-        workers: The workers of that group.
-        loopback: On rank 0, the connection to the coordinator's end.
-    """
+    """A worker's end of a group of `workers` and the coordinator. On rank 0, `loopback` leads to the coordinator."""
 
     def __init__(self, workers: MpiTransport, loopback: Loopback) -> None:
         self.workers = workers

@@ -34,9 +34,6 @@ def call_mpi(method: Callable[..., Any], *arguments: Any, has_rows: bool = False
         arguments: its arguments. The buffers, arrays or memoryviews, come first, and the first of them holds one
             rank's data.
         has_rows: whether one rank's data is a row of the last argument instead.
-
-    Returns:
-        What the method returns.
     """
     if not any(is_large(getattr(argument, "nbytes", 0)) for argument in arguments):
         return method(*arguments)

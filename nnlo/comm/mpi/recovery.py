@@ -50,10 +50,7 @@ def complete_collectives(
 ) -> None:
     """Complete all pending MPI collectives: none can be cancelled, so ranks that have not started one join it.
 
-    Args:
-        transport: The group, all of whose ranks call this.
-        control: Another communicator of the same ranks.
-        all_counts: Each rank's result of `count_collectives`.
+    All ranks call this, with another communicator of theirs as `control`, and each rank's `count_collectives`.
     """
     drain(transport)
     logs = {name: group.log for name, group in transport.mpi_groups().items()}

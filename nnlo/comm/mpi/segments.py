@@ -74,8 +74,7 @@ class SegmentOutbox:
 
     Args:
         sender: Decides when they are sent.
-        peer: The channel's other end.
-        rank: That peer's rank in the sender's communicator.
+        rank: The rank of the channel's `peer` in the sender's communicator.
         count: The segments of each message.
 
     Attributes:
@@ -140,11 +139,7 @@ class SegmentOutbox:
 class SegmentSender:
     """Starts the segments of all channels of a rank, whenever its window has room.
 
-    Args:
-        comm: The group's communicator.
-        peers: Its ranks.
-        engine: Calls the sender after each poll.
-        segmenting: The channels, and the order in which they are served.
+    `engine` calls the sender after each poll. `segmenting` has the channels, and the order in which they are served.
     """
 
     def __init__(self, comm: Any, peers: Sequence[int], engine: ProgressEngine, segmenting: Segmenting) -> None:
@@ -257,22 +252,17 @@ async def plan_segments(transport: Transport, wanted: Segmenting) -> Segmenting 
             return None
         wanted = wanted._replace(sends_ahead=False)
     sizes = {peer: size for peer, size in wanted.message_bytes.items() if hosts[peer] != hosts[transport.id]}
-    if PROBE_BYTES / await _time_link(transport, remote[0]) > FAST_LINK:
+    seconds = math.inf
+    if transport.rank == tags.MASTER:
+        seconds = await _send_probes(transport, remote[0])
+    elif transport.id == remote[0]:
+        await _answer_probes(transport)
+    timed = await transport.all_gather_bytes(str(seconds).encode())
+    if PROBE_BYTES / float(timed[tags.MASTER]) > FAST_LINK:
         if not wanted.sends_ahead:
             return None
         sizes = {peer: size for peer, size in sizes.items() if size >= LEAST_FAST_BYTES}
     return wanted._replace(message_bytes=sizes)
-
-
-async def _time_link(transport: Transport, other: int) -> float:
-    """The seconds that a probe takes from rank 0 to the peer `other`; the same on all ranks."""
-    seconds = math.inf
-    if transport.rank == tags.MASTER:
-        seconds = await _send_probes(transport, other)
-    elif transport.id == other:
-        await _answer_probes(transport)
-    timed = await transport.all_gather_bytes(str(seconds).encode())
-    return float(timed[tags.MASTER])
 
 
 async def _send_probes(transport: Transport, other: int) -> float:

@@ -99,11 +99,10 @@ class TrialWorld(MpiWorld):
         """
         results, error = try_call(work)
         text = None
-        if error is not None:
-            if isinstance(error, NnloError):
-                text = str(error)
-            else:
-                text = f"rank {MPI.COMM_WORLD.rank} failed: {describe_with_location(error)}"
+        if isinstance(error, NnloError):
+            text = str(error)
+        elif error is not None:
+            text = f"rank {MPI.COMM_WORLD.rank} failed: {describe_with_location(error)}"
         try:
             self._raise_if_any_failed(text)
         except NnloError as fault:
@@ -141,27 +140,22 @@ class TrialWorld(MpiWorld):
     def _synchronise(self, transport: MpiTransport, error: BaseException | None) -> str | None:
         """Wait until all ranks have left the run; returns the messages of those that failed, or None if none has."""
         failed = error is not None and not isinstance(error, TrialAborted) and not getattr(error, "agreed", False)
+        text = None
         if error is not None and failed:
             if transport.engine.liveness.failures and transport.engine.uses_mpi:
                 self.abort(error)
             log_fatal_error("".join(traceback.format_exception(error)).rstrip())
             self._send_alarm(transport)
-        text = None
-        if error is not None and failed:
             text = f"rank {MPI.COMM_WORLD.rank} failed: {describe_with_location(error)}"
         status = json.dumps([text, count_collectives(transport)]).encode()
-        reports = self._all_gather(transport, status, failed)
+        if transport.engine.liveness.failures:  # among the remaining ranks; raises PeerLost if the first is lost
+            reports = run_coroutine(transport.all_gather_bytes(status))
+        else:
+            reports = all_gather_variable(self._control, status, lambda: self._drain(transport, failed))
         texts, counts = zip(*map(json.loads, reports), strict=True)
         if any(texts) and not transport.engine.liveness.failures:
             complete_collectives(transport, self._control, counts)
         return "; ".join(filter(None, texts)) or None
-
-    def _all_gather(self, transport: MpiTransport, own: bytes, failed: bool) -> list[bytes]:
-        """An allgather of `own` among the remaining ranks. Raises PeerLost if the first one is lost."""
-        if transport.engine.liveness.failures:
-            parts: list[bytes] = run_coroutine(transport.all_gather_bytes(own))
-            return parts
-        return all_gather_variable(self._control, own, lambda: self._drain(transport, failed))
 
     def _send_alarm(self, transport: MpiTransport) -> None:
         """Send an alarm to the other ranks, and wait until it and all earlier messages have been sent."""
@@ -183,7 +177,7 @@ class TrialWorld(MpiWorld):
     def _drain(self, transport: MpiTransport, failed: bool) -> None:
         """If a rank has failed, receive and discard pending messages, so that their senders can continue.
 
-        Not if ranks can survive the loss of others: then `_all_gather` sends its messages on these communicators.
+        Not if ranks can survive the loss of others: then `_synchronise` sends its messages on these communicators.
         """
         if transport.engine.host is not None:
             transport.engine.host.wait(0)

@@ -84,7 +84,13 @@ def _connect_host(comm: MPI.Intracomm, transport: str, peer: int) -> tuple[HostE
         host = None
     all_peers, hosts, obstacles = zip(*comm.allgather((peer, peers[0] if host else peer, obstacle)), strict=True)
     if anywhere := next(filter(None, obstacles), ""):
-        _report_no_shared_memory(anywhere, comm.rank, transport)
+        problem = f"the ranks of a host cannot share memory here ({anywhere})"
+        if transport == "shm":
+            fault = OptionsError(f"--transport shm: {problem}: give --transport auto")
+            fault.agreed = True
+            raise fault
+        if comm.rank == 0:
+            warn_once(f"{problem}: they exchange MPI messages instead, as with --transport mpi")
     return host, dict(zip(all_peers, hosts, strict=True))
 
 
@@ -92,17 +98,6 @@ def _first_obstacle(comm: MPI.Comm, own: str) -> str:
     """The reason of the first rank that cannot share memory; empty if all can."""
     first = comm.allreduce(comm.rank if own else comm.size, MPI.MIN)
     return str(comm.bcast(own, first)) if first < comm.size else ""
-
-
-def _report_no_shared_memory(obstacle: str, rank: int, transport: str) -> None:
-    """Refuse --transport shm, or warn of the fall-back: once in a job, however many trainings it runs."""
-    problem = f"the ranks of a host cannot share memory here ({obstacle})"
-    if transport == "shm":
-        fault = OptionsError(f"--transport shm: {problem}: give --transport auto")
-        fault.agreed = True
-        raise fault
-    if rank == 0:
-        warn_once(f"{problem}: they exchange MPI messages instead, as with --transport mpi")
 
 
 def _is_open_mpi_over_tcp(comm: MPI.Intracomm) -> bool:
@@ -132,7 +127,6 @@ class MpiWorld(World):
     """The ranks of an mpi4py communicator.
 
     Args:
-        comm: The communicator.
         spin: Whether idle ranks wait without sleeping, which needs a core for each rank.
         transport: How ranks on the same host communicate, one of TRANSPORTS.
     """

@@ -57,16 +57,6 @@ class SharedSend(SendRequest):
         return self._channel.peer_counter(self._counter) >= self._target or self._channel.is_lost
 
 
-def _counters_of(memory: Bytes) -> memoryview:
-    """The counters behind an inbox, as a memoryview, which is faster to read than an array or a tensor."""
-    return memory[-COUNTER_BYTES:].data.cast("q")
-
-
-def _header_slot_of(memory: Bytes) -> memoryview:
-    """The place behind an inbox for the header of a delivered message."""
-    return memory[-HEADER_BYTES:].data
-
-
 class _CompletedSend(SendRequest):
     """A send that is complete from the start."""
 
@@ -90,8 +80,8 @@ class SharedChannel(Channel):
         self._check_liveness = transport.check_liveness
         self._end = align_up(nbytes)
         inbox = host.alloc(self._end + COUNTER_BYTES)
-        self._counters = _counters_of(inbox.numpy())
-        self._header_slot = _header_slot_of(inbox.numpy())
+        self._counters = inbox.numpy()[-COUNTER_BYTES:].data.cast("q")  # faster to read than an array or a tensor
+        self._header_slot = inbox.numpy()[-HEADER_BYTES:].data
         self._peer_inbox: Tensor | None = None
         self._map_peer(np.zeros(COUNTER_BYTES, np.uint8))
         self._waiting: deque[Message] = deque()
@@ -115,8 +105,8 @@ class SharedChannel(Channel):
 
     def _map_peer(self, memory: Bytes) -> None:
         self._peer_bytes = memory[:-COUNTER_BYTES].data
-        self._peer_counters = _counters_of(memory)
-        self._peer_header_slot = _header_slot_of(memory)
+        self._peer_counters = memory[-COUNTER_BYTES:].data.cast("q")
+        self._peer_header_slot = memory[-HEADER_BYTES:].data
 
     def on_message(self, kind: int, payload: Payload, nbytes: int) -> None:
         self._waiting.append((kind, payload, nbytes))

@@ -98,22 +98,17 @@ class ShmSum(ShmCollective):
     def advance(self) -> None:
         others = self.group.size - 1
         if self._summed is None and len(published := self.published(PUBLISHED)) == others:
-            self._summed = self._sum({rank: _view_like(memory, self._memory) for rank, memory in published.items()})
+            vectors = {rank: _view_like(memory, self._memory) for rank, memory in published.items()}
+            parts = [vectors.get(rank, self._memory)[self._slices[self.group.rank]] for rank in range(self.group.size)]
+            local = parts[self.group.rank]  # which no other rank reads; they get a copy of the sum
+            self._summed = self.group.borrow(self.number, local.dtype, local.shape)
+            self.combine(parts, local, self._summed)
             self.group.publish(SUMMED, self.number, self._summed)
         if self._summed is not None and len(sums := self.published(SUMMED)) == others:
             for rank, memory in sums.items():
                 own = self._memory[self._slices[rank]]
                 own.copy_(_view_like(memory, own))
             self.done = True
-
-    def _sum(self, published: dict[int, Tensor]) -> Tensor:
-        """Replace this rank's slice, which no other reads, by the sum; returns a copy that they can read."""
-        own = self._slices[self.group.rank]
-        parts = [published.get(rank, self._memory)[own] for rank in range(self.group.size)]
-        local = parts[self.group.rank]
-        copy = self.group.borrow(self.number, local.dtype, local.shape)
-        self.combine(parts, local, copy)
-        return copy
 
     def combine(self, parts: Sequence[Tensor], local: Tensor, copy: Tensor) -> None:
         """Write the sum of `parts` to `local`, which is among them, and to `copy`."""
@@ -149,23 +144,20 @@ class ShmHostSum(ShmCollective):
     def advance(self) -> None:
         group = self.group
         if not self._has_added and len(published := self.published(PUBLISHED)) == group.size - 1:
-            self._add_slice({rank: _view_like(memory, self._memory) for rank, memory in published.items()})
+            vectors = {rank: _view_like(memory, self._memory) for rank, memory in published.items()}
+            own = slice(*slice_bounds(self._memory.numel(), group.size)[group.rank])
+            self.total, *terms = (vectors.get(rank, self._shared) for rank in range(group.size))
+            for term in terms:
+                self.total[own].add_(term[own])
+            self._has_added = True
+            if group.rank:
+                group.publish(SUMMED, self.number, self._shared, to_first=True)
         if group.rank == 0:
             self.done = len(self.published(COPIED)) == group.size - 1
         elif self.published(TOTAL):
             self._memory.copy_(self.total)
             group.publish(COPIED, self.number, self._shared, to_first=True)
             self.done = True
-
-    def _add_slice(self, published: dict[int, Tensor]) -> None:
-        group = self.group
-        own = slice(*slice_bounds(self._memory.numel(), group.size)[group.rank])
-        self.total, *terms = (published.get(rank, self._shared) for rank in range(group.size))
-        for term in terms:
-            self.total[own].add_(term[own])
-        self._has_added = True
-        if group.rank:
-            group.publish(SUMMED, self.number, self._shared, to_first=True)
 
     def is_summed(self) -> bool:
         """On the first rank, whether `total` is the sum over this host."""

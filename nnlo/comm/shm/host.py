@@ -178,10 +178,7 @@ class HostEndpoint:
             return
         if flags & TRUNCATED:
             raise ProtocolError(describe_file_limit())
-        self._handle_notice(link, notice, DESCRIPTOR.unpack(ancillary[0][2])[0] if ancillary else None)
-
-    def _handle_notice(self, link: SocketLink, notice: bytes, descriptor: int | None) -> None:
-        """Act on a notice, and on the descriptor that came with it."""
+        descriptor = DESCRIPTOR.unpack(ancillary[0][2])[0] if ancillary else None
         kind, name, number, start, nbytes = NOTICE.unpack_from(notice)
         if kind == WAKE:
             if descriptor is None:

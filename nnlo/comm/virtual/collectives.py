@@ -98,18 +98,13 @@ class VirtualCollective:
         present = [self.parts[peer] for peer in self.group.peers]
         self.unfinished = len(present)
         self.work([memory for memory, _, _ in present])
-        end = self._occupy_links()
+        is_local = len({world.host_of[peer] for peer in self.group.peers}) == 1
+        bandwidth = world.costs.local_bandwidth if is_local else world.costs.bandwidth
+        self.group.busy = max(world.now(), self.group.busy) + self.nbytes / bandwidth  # behind the last collective
+        end = self.group.busy + self.steps * (world.costs.local_latency if is_local else world.costs.latency)
         for _, process, part in present:
             delay = world.costs.spread and world.costs.spread * process.stream.random()
             world.at(end + delay, partial(self._finish, process, part))
-
-    def _occupy_links(self) -> float:
-        """Queue its bytes behind those of the group's last collective; returns the time at which it ends."""
-        costs = self.world.costs
-        is_local = len({self.world.host_of[peer] for peer in self.group.peers}) == 1
-        bandwidth = costs.local_bandwidth if is_local else costs.bandwidth
-        self.group.busy = max(self.world.now(), self.group.busy) + self.nbytes / bandwidth
-        return self.group.busy + self.steps * (costs.local_latency if is_local else costs.latency)
 
     def _finish(self, process: VirtualProcess, part: CollectivePart) -> None:
         """Complete a rank's part, unless one of the ranks has died before all were done."""

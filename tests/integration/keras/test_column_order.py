@@ -39,7 +39,7 @@ CHECKPOINTS = ["own.keras", "own.h5", "own.weights.h5"]
 def in_folder(tmp_path, monkeypatch):
     import_keras()
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(TrainingDriver, "run_on_all_sync", lambda work, undo: work())
+    monkeypatch.setattr(TrainingDriver, "run_on_all_sync", lambda work, undo=None: work())
     monkeypatch.setattr(TrainingDriver, "world_comm", lambda: None)
     WARNED_ONCE.clear()
     Path("net.py").write_text(NET)

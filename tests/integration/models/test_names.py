@@ -33,7 +33,7 @@ OPTIONS = {"batch": 12, "epochs": 1, "lr": 0.1, "split_batches": True, "verbose"
 @pytest.fixture(autouse=True)
 def in_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(TrainingDriver, "run_on_all_sync", lambda work, undo: work())
+    monkeypatch.setattr(TrainingDriver, "run_on_all_sync", lambda work, undo=None: work())
     monkeypatch.setattr(TrainingDriver, "world_comm", lambda: None)
     WARNED_ONCE.clear()
 

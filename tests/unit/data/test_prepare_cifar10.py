@@ -271,7 +271,7 @@ def test_what_a_model_trains_on_by_itself(contents: Contents, tmp_path: Path) ->
 def test_training_without_data_is_one_line(
     model: str, said: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(TrainingDriver, "run_on_all_sync", lambda work, undo: work())
+    monkeypatch.setattr(TrainingDriver, "run_on_all_sync", lambda work, undo=None: work())
     assert left(TrainingDriver.main, "--model", *model.split(), "--output", str(tmp_path / "out")) == 2
     err = capsys.readouterr().err
     assert said in err and err.count("\n") == 1
@@ -281,7 +281,7 @@ def test_training_without_data_is_one_line(
 def test_training_takes_the_prepared_set(
     contents: Contents, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(TrainingDriver, "run_on_all_sync", lambda work, undo: work())
+    monkeypatch.setattr(TrainingDriver, "run_on_all_sync", lambda work, undo=None: work())
     monkeypatch.setattr(TrainingDriver, "world_comm", lambda: None)
     prepare("cifar10", source=archive(tmp_path / "a", contents), train_pieces=1, test_pieces=1)
     small = "conv1=2,conv2=2,conv3=2,dense1=4,dense2=4"

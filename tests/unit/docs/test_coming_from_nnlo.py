@@ -40,7 +40,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The current folder, without MPI; prepared data are kept below it."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("NNLO_DATA", str(tmp_path / "data"))
-    monkeypatch.setattr(TrainingDriver, "run_on_all_sync", lambda work, undo: work())
+    monkeypatch.setattr(TrainingDriver, "run_on_all_sync", lambda work, undo=None: work())
     monkeypatch.setattr(TrainingDriver, "world_comm", lambda: None)
     for name in RANK_VARIABLES:
         monkeypatch.delenv(name, raising=False)

@@ -153,7 +153,7 @@ def test_data_that_do_not_fit_are_refused() -> None:
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The current folder: a file of samples, lists of it, and the weights of a network."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(TrainingDriver, "run_on_all_sync", lambda work, undo: work())
+    monkeypatch.setattr(TrainingDriver, "run_on_all_sync", lambda work, undo=None: work())
     monkeypatch.setattr(TrainingDriver, "world_comm", lambda: None)
     monkeypatch.setenv("NNLO_DATA", str(tmp_path / "data"))
     for name in RANK_VARIABLES:
