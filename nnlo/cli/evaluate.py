@@ -50,16 +50,6 @@ def _take_trained_loss(manager: MPIManager, user_options: Values) -> None:
         manager.job = require_class_labels(manager.job)
 
 
-def _warn_of_other_seed(user_options: Values) -> None:
-    """A `get_datasets()` that splits at random holds the same samples out only with the seed of the training."""
-    stored = _read_stored_options(user_options).get("seed")
-    danger = "if get_datasets() splits at random, samples that were trained on may be scored"
-    if stored is None and "seed" not in user_options:
-        LOG.warning("the weights do not store their seed: %s: give the --seed of the training", danger)
-    elif stored is not None and stored != user_options.get("seed", stored):
-        LOG.warning("the weights were trained with --seed %d: %s: drop --seed", stored, danger)
-
-
 def _read_stored(user_options: Values) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
     """The fingerprint of the checkpoint, if the weights are from one, and their provenance."""
     weights = build_options(WeightsArguments, user_options)
@@ -98,7 +88,10 @@ def evaluate(manager: MPIManager, user_options: Values, test_files: HeldOutFiles
     if metrics is None:
         return
     if not manager.val_list and manager.job.config.train_split is None:
-        _warn_of_other_seed(user_options)
+        stored = _read_stored_options(user_options).get("seed")
+        if stored is not None and stored != user_options.get("seed", stored):
+            danger = "if get_datasets() splits at random, samples that were trained on may be scored"
+            LOG.warning("the weights were trained with --seed %d: %s: drop --seed", stored, danger)
     if tests_only:
         tested = {name.removeprefix("val_"): value for name, value in metrics.items()}
         metrics = {}
