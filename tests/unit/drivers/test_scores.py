@@ -168,7 +168,7 @@ def test_a_training_from_weights_keeps_their_split():
     assert history["epochs"][0]["val_loss"] == pytest.approx(expected)
 
 
-def test_own_datasets_need_the_seed_of_the_training(capsys):
+def test_own_datasets_are_scored_without_a_warning_about_the_seed(capsys):
     Path("own.py").write_text(
         "import torch\n"
         "def get_model(): return torch.nn.Linear(8, 4)\n"
@@ -177,7 +177,7 @@ def test_own_datasets_need_the_seed_of_the_training(capsys):
     torch.save(nn.Linear(8, 4).state_dict(), "bare.pt")
     for seed in ([], ["--seed", "0"]):
         TrainingDriver.train(["--model", "own.py", "--evaluate", "bare.pt", *seed])
-        assert ("give the --seed of the training" in capsys.readouterr().err) == (not seed)
+        assert "give the --seed of the training" not in capsys.readouterr().err
 
 
 def test_a_lazy_model_with_loaded_weights_is_scored_and_trained():
