@@ -52,7 +52,6 @@ class GetDataOptions(Options):
 
 
 def command() -> Command:
-    """The command line of GetData."""
     return Command(PROG, "Prepare a data set as HDF5 files and file lists.", [GetDataOptions], version=nnlo.__version__)
 
 
@@ -88,12 +87,6 @@ def _describe_result(data_set: Prepared, is_default: bool) -> str:
     return f"{status}\n  {data_set.train_list}\n  {data_set.test_list}\n{advice}"
 
 
-def _is_default_data(data_set: Prepared) -> bool:
-    """Whether TrainingDriver uses this data set if it is given no file lists."""
-    is_in_home = data_set.train_list.parent == data_home()
-    return is_in_home and ready(load_model(preparers[data_set.name].model).data_sets) == data_set.name
-
-
 def get_data(argv: Sequence[str] | None = None) -> None:
     """Prepare the data set that the command line names, and print where it is."""
     options = build_options(GetDataOptions, command().parse(argv))
@@ -109,7 +102,9 @@ def get_data(argv: Sequence[str] | None = None) -> None:
         overwrite=options.overwrite,
         **settings,
     )
-    is_default = _is_default_data(data_set)
+    is_default = False  # whether TrainingDriver uses this data set if it is given no file lists
+    if data_set.train_list.parent == data_home():
+        is_default = ready(load_model(preparers[data_set.name].model).data_sets) == data_set.name
     if alias := preparers[data_set.name].alias:
         folder = Path.cwd() if options.dest is None else data_set.train_list.parent
         data_set = _write_alias_lists(data_set, alias, folder, options.overwrite)
@@ -117,7 +112,6 @@ def get_data(argv: Sequence[str] | None = None) -> None:
 
 
 def main(argv: Sequence[str] | None = None) -> NoReturn:
-    """Run GetData and exit."""
     run(PROG, lambda: get_data(argv))
 
 

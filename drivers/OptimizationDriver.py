@@ -84,7 +84,10 @@ def _search(parser: Command, user_options: Values) -> None:
         assignment = config.take_device(comm, config.blocks)
     elif count_devices():
         take_device_early(comm, config.resolved.layers)
-    selects_compiled = _ask_for_compiled_optimizer(config)
+    # One rank builds a model, to see whether trials take the optimizer of its `compile()`. get_model() may use the
+    # current GPU, and rank 0 has none. So the first rank with a GPU builds, if there is one.
+    has_gpu = all_gather_sync(config.device_options.get("device", CPU) != CPU)
+    selects_compiled = broadcast_result(config.file_compiles_optimizer, has_gpu.index(True) if any(has_gpu) else 0)
     run_on_all_sync(lambda: config.complete(selects_compiled))
     space = config.space = _load_space(config)
     plan = run_on_all_sync(lambda: config.build_plan(space))
@@ -111,16 +114,6 @@ def _search(parser: Command, user_options: Values) -> None:
             )
         elif result is not None and plan.files is not None:
             print_summary(result, plan.files)
-
-
-def _ask_for_compiled_optimizer(config: SearchConfig) -> bool:
-    """Whether trials take the optimizer of `compile()`. One rank builds a model to find out; all ranks call this.
-
-    get_model() may use the current GPU, and rank 0 has none. So the first rank with a GPU builds, if there is one.
-    """
-    has_gpu = all_gather_sync(config.device_options.get("device", CPU) != CPU)
-    builder = has_gpu.index(True) if any(has_gpu) else 0
-    return broadcast_result(config.file_compiles_optimizer, builder)
 
 
 def _load_space(config: SearchConfig) -> Space:

@@ -21,7 +21,6 @@ def command() -> Command:
 
 
 def plot_results(argv: Sequence[str] | None = None) -> None:
-    """Parse the command line and draw the plot."""
     check_single_process()
     plot_selection(build_options(PlotResultsOptions, command().parse(argv)))
 

@@ -34,7 +34,6 @@ class Summary:
     """A small stand-in for an array or tensor, by which two runs can be compared without storing their data.
 
     Attributes:
-        shape: The array's shape.
         sums: A checksum for each row: the sum of a nonlinear function of the row's elements.
         values: The array itself, if it is a scalar or may hold indices.
         is_used: Whether a gradient has flowed through the tensor; tracked only for scalars and gathered tensors.
@@ -196,17 +195,13 @@ def _compare_parts(whole: Summary, pieces: Sequence[Summary]) -> Match:
         sums = np.array([sum(piece.sums.sum() for piece in pieces)])
         expected = expected.sum(keepdims=True)
     else:
-        return Match.VALUES if _differs_beside_padding(whole, pieces) else Match.SHAPES
+        has_rows = sum(len(piece.sums) for piece in pieces) == len(whole.sums)
+        has_longest = any(piece.shape[1:] == whole.shape[1:] for piece in pieces)
+        differs_beside_padding = has_rows and has_longest and any(is_part_of(whole, one) is False for one in pieces)
+        return Match.VALUES if differs_beside_padding else Match.SHAPES
     if sums.shape != expected.shape:
         return Match.SHAPES
     return Match.PARTS if are_close(np.sort(expected), np.sort(sums)) else Match.VALUES
-
-
-def _differs_beside_padding(whole: Summary, pieces: Sequence[Summary]) -> bool:
-    """Return whether the `pieces` are rows that are padded less than `whole`, and one has other values as well."""
-    has_rows = sum(len(piece.sums) for piece in pieces) == len(whole.sums)
-    has_longest = any(piece.shape[1:] == whole.shape[1:] for piece in pieces)
-    return has_rows and has_longest and any(is_part_of(whole, piece) is False for piece in pieces)
 
 
 def is_part_of(whole: Summary, piece: Summary) -> bool | None:

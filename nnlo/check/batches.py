@@ -72,11 +72,10 @@ def _use_global_generators(alone: Record) -> str:
 
 def _explain_dataset(state: State, seeds_samples: bool, alone: Record) -> Finding:
     if not state.is_generator:
-        place = (
-            f"in the dataset, which returns another sample for the same index, as with a cursor{_name_cursor(state)}"
-        )
+        place = "in the dataset, which returns another sample for the same index, as with a cursor"
         further = "" if state.names else "; draw only from the global generators"
-        return Finding(place, f"choose the sample by its index alone, and leave the order to a sampler{further}")
+        cure = f"choose the sample by its index alone, and leave the order to a sampler{further}"
+        return Finding(place + _name_cursor(state), cure)
     place = f"in the dataset, where {_name_generator(state)} gives a sample other numbers than in one process"
     if not seeds_samples:
         return Finding(place, _use_global_generators(alone))

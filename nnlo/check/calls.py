@@ -54,11 +54,7 @@ def map_arguments(value: Any, function: Callable[[Any], Any]) -> Any:
 class RandomCall(ABC):
     """An intercepted call of a random function, with its arguments, which the check can repeat under any seed.
 
-    `take_seed` and `run` use the generator that the script has passed, if any. All other methods use the global ones.
-
-    Attributes:
-        name: The name of the function.
-        generator: The generator that the script has passed, if any.
+    `take_seed` and `run` use the `generator` that the script has passed, if any. All other methods use the global ones.
     """
 
     name: str

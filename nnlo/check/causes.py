@@ -124,8 +124,13 @@ def _find_cause(alone: Record, ranks: Sequence[Record], step: int, rereading: Re
     if in_batches & {Match.SHAPES, Match.SCALARS}:
         is_in_batch |= bool(find_batch_draws(list_reading_scopes(alone, ranks)))
     constants = find_own_constants(alone, ranks)
-    if "fixed_micro_batches" in alone.options:
-        return _add_constants(_explain_fixed(is_in_batch), constants)
+    if "fixed_micro_batches" in alone.options:  # where only the script's own state can differ
+        ruled_out = (
+            "the parts, and random numbers in the dataset and global ones in a micro-batch; but not a draw in the loop "
+            "outside run.accumulate(), nor a generator or a counter that the step holds"
+        )
+        place = "in the batch" if is_in_batch else "in the step, whose batch agrees"
+        return _add_constants(Finding(place, ruled_out=ruled_out), constants)
     if is_in_batch:
         return explain_batch(alone, ranks, rereading)
     has_padding = is_padded(in_batches, alone)
@@ -148,18 +153,10 @@ def _find_cause(alone: Record, ranks: Sequence[Record], step: int, rereading: Re
         finding = finding_in_loss or _explain_backward(meetings, alone, constants, has_changes)
         if finding.is_in_backward and not finding.cure:
             return finding
-        if has_padding and _has_padded_output(meetings):
+        layers = [meeting for meeting in meetings if isinstance(meeting.event, LayerCall)]
+        if has_padding and (not layers or Match.SHAPES in layers[-1].matches):
             finding = _add_padding(finding, alone)
     return _find_permutation(ranks[-1].steps[step]) or finding
-
-
-def _explain_fixed(is_in_batch: bool) -> Finding:
-    """Return the diagnosis for a run with `fixed_micro_batches`, where only the script's own state can differ."""
-    ruled_out = (
-        "the parts, and random numbers in the dataset and global ones in a micro-batch; but not a draw in the loop "
-        "outside run.accumulate(), nor a generator or a counter that the step holds"
-    )
-    return Finding("in the batch" if is_in_batch else "in the step, whose batch agrees", ruled_out=ruled_out)
 
 
 def _find_permutation(step: ObservedStep) -> Finding | None:
@@ -224,11 +221,6 @@ def _add_padding(finding: Finding, alone: Record, unit: str = "part") -> Finding
     cure = f"unless the model and the loss mask the padding, {name_collation_cure(alone)}"
     place = f"{finding.place}; or in the batch, where each {unit} is padded by itself"
     return finding._replace(place=place, cure="; ".join(filter(None, (finding.cure, cure))))
-
-
-def _has_padded_output(meetings: Sequence[_Meeting]) -> bool:
-    layers = [meeting for meeting in meetings if isinstance(meeting.event, LayerCall)]
-    return not layers or Match.SHAPES in layers[-1].matches
 
 
 def _find_longest(alone: Record, ranks: Sequence[Record], step: int) -> int | None:
@@ -298,9 +290,8 @@ def _explain_values(meetings: Sequence[_Meeting], alone: Record) -> Finding:
     if finding := _find_gather_fault(earlier):
         return finding
     if gathers := [meeting.event for meeting in earlier[since:] if isinstance(meeting.event, GatherCall)]:
-        return Finding(
-            where, ruled_out=f"the batch, the layers before it, and the rows gathered in {gathers[-1].place}"
-        )
+        ruled_out = f"the batch, the layers before it, and the rows gathered in {gathers[-1].place}"
+        return Finding(where, ruled_out=ruled_out)
     where += ", where the rows of a batch depend on each other"
     if isinstance(last.event, GatherCall):
         return Finding(where, "move that line before the code that relates the rows")

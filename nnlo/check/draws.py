@@ -196,7 +196,10 @@ class Draws:
         index = next((index for index, draw in enumerate(made) if draw[:2] == (seed, shape)), len(made))
         of_line = (self._expected or {}).get(line, [])
         if self._expected is None:
-            is_constant = call.is_noise(result) and self._may_be_of_parts(call, shape, source)
+            # Noise without a batch axis to slice may still have a shape that depends on the samples.
+            has_rows = any(samples in shape[:2] for _, samples in self.parts) and not call.samples_by_rejection
+            may_be_of_parts = prod(shape) > 1 and source is not Source.SCRIPT and self.parts and not has_rows
+            is_constant = call.is_noise(result) and may_be_of_parts
             kind = DrawKind.CONSTANT if is_constant else DrawKind.ALIKE
             result = _repeat(call, result, Draw(seed, shape, kind, source)) if kind is DrawKind.CONSTANT else result
         elif index >= len(of_line):
@@ -208,14 +211,6 @@ class Draws:
         if index == len(made):
             made.append(Draw(seed, shape, kind, source))
         return result
-
-    def _may_be_of_parts(self, call: RandomCall, shape: Shape, source: Source) -> bool:
-        """In the single-process run, return whether noise has no batch axis that the ranks could slice.
-
-        Its shape may still depend on the samples, so such noise is replaced by a constant in all runs.
-        """
-        has_rows = any(samples in shape[:2] for _, samples in self.parts) and not call.samples_by_rejection
-        return prod(shape) > 1 and source is not Source.SCRIPT and bool(self.parts) and not has_rows
 
     def _align(self, call: RandomCall, result: Any, own: Draw, expected: Draw) -> tuple[DrawKind, Any]:
         """On a rank, classify its draw `own` by the single-process draw `expected`; return the kind and result.

@@ -123,10 +123,7 @@ def _interrupt_script() -> None:
 class CheckJob:
     """Runs `nnlo check` on one MPI rank. Rank 0 also starts the single-process runs, and prints the verdict.
 
-    Args:
-        script: A file or `-m MODULE`, and its arguments.
-        steps: How many steps of each optimizer to compare.
-        timeout: The seconds to wait for a step.
+    `script` is a file or `-m MODULE`, and its arguments. The other arguments are those of `CheckOptions`.
     """
 
     def __init__(self, script: Sequence[str], steps: int, timeout: float) -> None:

@@ -11,7 +11,7 @@ the whole batch.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 
 from nnlo.check.record import DrawKind, Randomness, Record, Source
 
@@ -49,24 +49,17 @@ def find_batch_draws(scopes: Iterable[Scope]) -> dict[str, Source]:
 
     Each line maps to the kind of generator that it uses.
     """
-    return {line: source for scope in scopes for line, source in _list_batch_draws(scope)}
-
-
-def _list_batch_draws(scope: Scope) -> Iterator[tuple[str, Source]]:
-    alone, *ranks = scope
-    for line in alone.draws:
-        if not _is_drawn_sample_by_sample(scope, line):
+    lines = {}
+    for alone, *ranks in scopes:
+        for line, own in alone.draws.items():
             of_ranks = [rank.draws[line] for rank in ranks if line in rank.draws]
+            if 0 < max(map(len, of_ranks), default=0) < len(own):  # as in a loop over the samples
+                continue
             for draws in zip(*of_ranks, strict=False):
                 kinds = {draw.kind for draw in draws}
                 if DrawKind.OWN in kinds and DrawKind.ROWS not in kinds:
-                    yield line, draws[0].source
-
-
-def _is_drawn_sample_by_sample(scope: Scope, line: str) -> bool:
-    """Return whether each rank draws at this source line less often than one process, as in a loop over samples."""
-    whole, *parts = (len(randomness.draws.get(line, ())) for randomness in scope)
-    return any(parts) and max(parts) < whole
+                    lines[line] = draws[0].source
+    return lines
 
 
 def find_doubt(scopes: Sequence[Scope]) -> str | None:

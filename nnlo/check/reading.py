@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import pickle
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any, Generic, TypeVar
 
@@ -24,23 +24,17 @@ T = TypeVar("T")
 
 
 class PartWatcher(ReadingWatcher):
-    """Logs the samples of a part, and hands the draws that depend on the part, as of `collate_fn`, to a `Draws`.
+    """Logs the samples of a part, and hands the draws that depend on the part, as of `collate_fn`, to `draws`.
 
-    Args:
-        keys: The part.
-        make_draws: Given the batch's name, returns that `Draws`.
-        log: Receives the random draws that were made, by the batch's name.
-        errors: Receives an error in the check's own code.
+    `log` receives the random draws that were made, under `scope`, the batch's name.
     """
 
-    def __init__(
-        self, keys: PartKeys, make_draws: Callable[[str], Draws], log: SharedLog[Randomness], errors: OwnErrors
-    ) -> None:
-        self._scope = f"batch {keys.seed}"
+    def __init__(self, keys: PartKeys, scope: str, draws: Draws, log: SharedLog[Randomness], errors: OwnErrors) -> None:
+        self._scope = scope
         self._rows = range(keys.first_row, keys.first_row + len(keys))
         self._seeds_samples = keys.reading.seeds_samples
         self._takes_batches = keys.reading.takes_batches
-        self._draws = make_draws(self._scope)
+        self._draws = draws
         self._draws.parts.append((slice(self._rows.start, self._rows.stop), keys.global_samples))
         self._has_micro_batches = keys.reading.size is not None
         self._log = log
@@ -72,9 +66,8 @@ class PartWatcher(ReadingWatcher):
         with enter_reader():
             yield get_logged, collate_aligned
         samples = dict(zip(self._rows, digests, strict=False))
-        self._log.write(
-            self._scope, Randomness(self._draws.made, digest_own_generators() - states, samples, all(can_cut))
-        )
+        randomness = Randomness(self._draws.made, digest_own_generators() - states, samples, all(can_cut))
+        self._log.write(self._scope, randomness)
 
     def _count(self, samples: Any) -> int | None:
         """Return how many samples `collate_fn` is given; None if that is not known."""

@@ -169,7 +169,6 @@ class Record:
     """Everything that one process has recorded of the script's run, either alone or as one of the ranks.
 
     Attributes:
-        steps: The steps of all optimizers.
         batches: The arrays of each training batch.
         reading: The random draws made while loading each batch, by a batch name that is the same in all runs.
         rereading: In the run that reads everything twice, what that has shown.

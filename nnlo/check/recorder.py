@@ -106,8 +106,6 @@ class Recorder(Observer):
 
     Args:
         steps: How many steps of each optimizer to record.
-        ranks: The number of ranks in this run.
-        rank: This process's rank among them.
         disturbance: If not 0, selects a relative perturbation of the initial weights by 1e-15.
         rereads: Whether to call the dataset and `collate_fn` twice for each input; see `Rereader`.
 
@@ -116,7 +114,6 @@ class Recorder(Observer):
         expected: On a rank, the record of the single-process run, which has to be set before the script starts.
         has_ended: Is set once the record is complete. If `end` has completed it, that thread then blocks for ever.
         last_step: The time of the last step, or of the start.
-        own_errors: Remembers an error in the check's own code.
     """
 
     def __init__(self, steps: int, ranks: int = 1, rank: int = 0, disturbance: int = 0, rereads: bool = False) -> None:
@@ -272,14 +269,12 @@ class Recorder(Observer):
     def watch_reading(self, keys: PartKeys) -> ReadingWatcher:
         if self._rereadings:
             return Rereader(keys, self._rereadings)
-        return PartWatcher(keys, self._make_reading_draws, self._log, self.own_errors)
-
-    def _make_reading_draws(self, scope: str) -> Draws:
         self._reads += 1
+        scope = f"batch {keys.seed}"
         expected = self.expected.reading.get(scope, Randomness()).draws if self.expected else None
         draws = Draws(expected, self._rank + self._reads)
         draws.leaves_all = self._draws.leaves_all
-        return draws
+        return PartWatcher(keys, scope, draws, self._log, self.own_errors)
 
     def see_cut(self, number: tuple[int, int], rows: slice, samples: int) -> None:
         self._cuts[number] = (rows, samples)
@@ -311,9 +306,8 @@ class Recorder(Observer):
             return
         steps = self.record.steps
         randomness = Randomness(self._draws.made, digest_own_generators() - self._first_states)
-        steps.append(
-            ObservedStep(sketch(weights), sketch(gradients), self._events, randomness, len(self.record.batches))
-        )
+        batches = len(self.record.batches)
+        steps.append(ObservedStep(sketch(weights), sketch(gradients), self._events, randomness, batches))
         steps[-1].has_changed_gradients = self._has_changed_gradients
         self._has_changed_gradients = False
         self.last_step = time.monotonic()
@@ -325,7 +319,9 @@ class Recorder(Observer):
             self.end()
         self._events = []
         self._draws.begin(self._expect_draws())
-        self._draws.aligns_all |= self._has_other_gradient()
+        if self.expected and len(steps) <= len(self.expected.steps):
+            # After a difference, later steps get all random numbers of one process, to show whether they are the cause.
+            self._draws.aligns_all |= not are_close(self.expected.steps[len(steps) - 1].gradient, steps[-1].gradient)
         _replace_gradients(weights, gradients, len(steps), noise=1e-10 * math.hypot(*steps[-1].gradient))
 
     def _expect_draws(self) -> DrawsByLine | None:
@@ -333,15 +329,6 @@ class Recorder(Observer):
         if self.expected is None:
             return None
         return next((step.randomness.draws for step in self.expected.steps[len(self.record.steps) :]), {})
-
-    def _has_other_gradient(self) -> bool:
-        """Return whether the latest step's gradient differs from the single-process run's.
-
-        If so, later steps get all random numbers of that run, which shows whether random draws are the cause.
-        """
-        steps = self.record.steps
-        expected = self.expected.steps[len(steps) - 1 : len(steps)] if self.expected else []
-        return any(not are_close(step.gradient, steps[-1].gradient) for step in expected)
 
     # The end.
 
@@ -458,17 +445,15 @@ class _Twice:
         if advanced or lines:
             self.state = State([path for path in advanced if path] or lines, is_generator=True)
         elif not are_close(first, digest_samples(result)):
-            self.state = State(self._list_changed(function), is_generator=False)
+            before = digest_values(self._roots)
+            function()
+            changed = [path for path, digest in digest_values(self._roots).items() if digest != before.get(path)]
+            self.state = State(changed, is_generator=False)
         return result
 
     def _count_own_draws(self) -> dict[str, int]:
         """By line, the draws from a `torch.Generator`, which need not be an attribute."""
         return {line: sum(draw.source is Source.GENERATOR for draw in draws) for line, draws in self.draws.made.items()}
-
-    def _list_changed(self, function: Callable[[], Any]) -> list[str]:
-        before = digest_values(self._roots)
-        function()
-        return [path for path, digest in digest_values(self._roots).items() if digest != before.get(path)]
 
 
 class Rereader(ReadingWatcher):

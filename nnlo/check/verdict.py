@@ -17,7 +17,7 @@ from nnlo.check.arrays import TOLERANCE, ZERO, Match, measure_distance
 from nnlo.check.batches import blame_state, compare_batches, is_padded, may_be_read_otherwise
 from nnlo.check.causes import describe_draws, locate
 from nnlo.check.finding import Finding, name_collation_cure
-from nnlo.check.randomness import Scope, find_batch_draws, find_doubt, find_lines, list_reading_scopes, list_step_scopes
+from nnlo.check.randomness import find_batch_draws, find_doubt, find_lines, list_reading_scopes, list_step_scopes
 from nnlo.check.record import DrawKind, Record, Rereading
 from nnlo.text.formatting import pluralize
 
@@ -108,9 +108,17 @@ def judge(alone: Record, ranks: Sequence[Record], repeat: Repeat, reread: Reread
     largest = max(max(pair) for pair in distances)
     steps = pluralize(len(distances), "step")
     lines = [f"the same: the gradients of {steps} agree {_compared(ranks)}, to {largest:.0e}"]
-    scopes = [*list_step_scopes(alone, ranks), *list_reading_scopes(alone, ranks)]
-    if taken_out := _list_taken_out(alone, scopes):
-        lines.append(f"taken out: {'; '.join(taken_out)}; real runs differ by that{_suggest_equal_noise(alone, ranks)}")
+    reading_scopes = list_reading_scopes(alone, ranks)
+    scopes = [*list_step_scopes(alone, ranks), *reading_scopes]
+    taken_out = sorted(alone.taken_out)  # what the check has disabled or made equal, such as dropout
+    if places := find_lines(scopes, DrawKind.ROWS):
+        taken_out.append(f"each sample's noise in {' and in '.join(places)}")
+    if places := find_lines(scopes, DrawKind.CONSTANT):
+        taken_out.append(f"the noise in {' and in '.join(places)}, which was constant")
+    if taken_out:
+        lines.append(f"taken out: {'; '.join(taken_out)}; real runs differ by that")
+        if places := find_lines(reading_scopes, DrawKind.ROWS, DrawKind.CONSTANT):
+            lines[-1] += f"; for equal noise in {' and in '.join(places)}, {name_collation_cure(alone)}"
     if alone.fixed_size:
         samples = pluralize(alone.fixed_size, "sample")
         lines.append(f"with fixed micro-batches, BatchNorm and padding see {samples} at a time, in one process too")
@@ -121,11 +129,6 @@ def judge(alone: Record, ranks: Sequence[Record], repeat: Repeat, reread: Reread
         )
     idle = [f"a later effect of each rank's own draw in {line}" for line in find_batch_draws(scopes)]
     return Judgement(SAME, "\n".join([*lines, _describe_omissions(alone, idle)]))
-
-
-def _suggest_equal_noise(alone: Record, ranks: Sequence[Record]) -> str:
-    lines = find_lines(list_reading_scopes(alone, ranks), DrawKind.ROWS, DrawKind.CONSTANT)
-    return f"; for equal noise in {' and in '.join(lines)}, {name_collation_cure(alone)}" if lines else ""
 
 
 def _has_untested_collation(alone: Record, ranks: Sequence[Record], reread: Reread) -> bool:
@@ -152,16 +155,6 @@ def _compared(ranks: Sequence[Record]) -> str:
 
 def _describe_omissions(alone: Record, further: Sequence[str] = ()) -> str:
     return f"not covered: {', '.join((*further, *alone.omissions, *_OMISSIONS))}"
-
-
-def _list_taken_out(alone: Record, scopes: Sequence[Scope]) -> list[str]:
-    """Return phrases for what the check has disabled or made equal, such as dropout, and real runs will have."""
-    found = sorted(alone.taken_out)
-    if lines := find_lines(scopes, DrawKind.ROWS):
-        found.append(f"each sample's noise in {' and in '.join(lines)}")
-    if lines := find_lines(scopes, DrawKind.CONSTANT):
-        found.append(f"the noise in {' and in '.join(lines)}, which was constant")
-    return found
 
 
 def _measure(alone: Record, others: Sequence[Record]) -> list[tuple[float, float]]:

@@ -168,11 +168,17 @@ class Command(OptionSet):
             formatter_class=functools.partial(argparse.HelpFormatter, max_help_position=25),
         )
         super().__init__(sections, self.parser.full_help_command)
-        self._flagged: set[str] = set()
-        self._groups: dict[str, Any] = {}
         self._add_general(version)
+        flagged: set[str] = set()
+        groups: dict[str, Any] = {}
         for section in sections:
-            self._add_section(section)
+            title = (section.__doc__ or section.__name__).splitlines()[0].rstrip(".")
+            if title not in groups:
+                groups[title] = self.parser.add_argument_group(title)
+            for field in fields_of(section):
+                if field.name not in flagged:
+                    flagged.add(field.name)  # several modes share some options: the help shows those once
+                    _add_option(groups[title], field, hints_of(section)[field.name])
         for action in self.parser._actions:
             if action.dest in hidden:
                 action.help = argparse.SUPPRESS
@@ -191,17 +197,6 @@ class Command(OptionSet):
         group.add_argument(
             "--config", metavar="FILE.yaml", help="read options from this file; the command line takes precedence"
         )
-
-    def _add_section(self, section: type[Options]) -> None:
-        title = (section.__doc__ or section.__name__).splitlines()[0].rstrip(".")
-        if title not in self._groups:
-            self._groups[title] = self.parser.add_argument_group(title)
-        group = self._groups[title]
-        hints = hints_of(section)
-        for field in fields_of(section):
-            if field.name not in self._flagged:
-                self._flagged.add(field.name)  # several modes share some options: the help shows those once
-                _add_option(group, field, hints[field.name])
 
     def parse(self, argv: Sequence[str] | None = None) -> dict[str, Any]:
         """The options that the user gave, by field name; all others are absent. Raises OptionsError."""
@@ -272,17 +267,12 @@ def _has_literal_dollar(path: str) -> bool:
 
 
 def _format_positionals(sections: Sequence[type[Options]]) -> list[str]:
-    """The positional options, as the usage line shows them."""
     fields = [(field, hints_of(section)) for section in sections for field in fields_of(section)]
     return [
-        f"{_metavar(field)}{'...' if _takes_several(hints[field.name]) else ''} "
+        f"{_metavar(field)}{'...' if unwrap_optional(hints[field.name])[0] is tuple else ''} "
         for field, hints in fields
         if field.metadata["positional"]
     ]
-
-
-def _takes_several(hint: Any) -> bool:
-    return unwrap_optional(hint)[0] is tuple
 
 
 def _metavar(field: dataclasses.Field[Any]) -> str:
@@ -291,39 +281,30 @@ def _metavar(field: dataclasses.Field[Any]) -> str:
 
 def _add_option(group: Any, field: dataclasses.Field[Any], hint: Any) -> None:
     default = default_of(field)
-    if unwrap_optional(hint)[0] is bool:
-        _add_switch(group, field, default)
+    kind, _ = unwrap_optional(hint)
+    flag = flag_of(field.name)
+    add = functools.partial(group.add_argument, dest=field.name)
+    text = field.metadata["help"].replace("%", "%%")  # which argparse would expand
+    if kind is bool and default:
+        add(flag, action=argparse.BooleanOptionalAction, help=f"{text} (default {flag})")
+        return
+    if kind is bool:
+        add(flag, action="store_true", help=text)
+        add(flag_of("no_" + field.name), action="store_false", help=argparse.SUPPRESS)
         return
     choices = field.metadata["choices"]
     notes = [f"one of {', '.join(choices())}"] if choices else []
     notes += [] if default in (None, (), {}) else [f"default {format_default(default)}"]
-    text = field.metadata["help"] + (f" ({'; '.join(notes)})" if notes else "")
+    if notes:
+        text += f" ({'; '.join(notes)})".replace("%", "%%")
     if field.metadata["positional"]:
-        several = "*" if _takes_several(hint) else "?"
-        group.add_argument(field.name, nargs=several, metavar=_metavar(field), help=_escape_percent(text))
+        group.add_argument(field.name, nargs="*" if kind is tuple else "?", metavar=_metavar(field), help=text)
     else:
         flags = [flag_of(name) for name in (field.name, field.metadata["also"]) if name]
         words: dict[str, Any] = {"nargs": "+"} if field.metadata["several"] else {}
         if field.metadata["as_switch"] is not None:
             words = {"nargs": "?", "const": True}
-        group.add_argument(*flags, dest=field.name, metavar=_metavar(field), help=_escape_percent(text), **words)
-
-
-def _add_switch(group: Any, field: dataclasses.Field[Any], default: Any) -> None:
-    """Add `--name` and `--no-name`; the help shows the latter only if the switch is on by default."""
-    yes = flag_of(field.name)
-    no = flag_of("no_" + field.name)
-    text = _escape_percent(field.metadata["help"])
-    if default:
-        group.add_argument(yes, dest=field.name, action=argparse.BooleanOptionalAction, help=f"{text} (default {yes})")
-    else:
-        group.add_argument(yes, dest=field.name, action="store_true", help=text)
-        group.add_argument(no, dest=field.name, action="store_false", help=argparse.SUPPRESS)
-
-
-def _escape_percent(text: str) -> str:
-    """Escape %, which argparse would expand in help texts."""
-    return text.replace("%", "%%")
+        add(*flags, metavar=_metavar(field), help=text, **words)
 
 
 def format_default(default: Any) -> str:
@@ -340,7 +321,11 @@ def run(prog: str, main: Callable[[], int | None]) -> NoReturn:
     does not end the first one before it has printed the error. Under a launcher that gives no size, rank 1 reports it
     too, since rank 0 may take itself for the only process.
     """
-    _protect_streams()
+    # A training goes on if its messages fill a disk, or if nobody reads them any more, as after `| head`.
+    if sys.stdout is sys.__stdout__ and sys.stdout is not None:
+        sys.stdout = _safe_stream(sys.stdout)
+    if sys.stderr is sys.__stderr__ and sys.stderr is not None:
+        sys.stderr = _safe_stream(sys.stderr)
     atexit.unregister(gc.unfreeze)  # which `nnlo.runtime.fast_import` has registered for scripts
     try:
         code = main()
@@ -378,18 +363,6 @@ class _SafeStream(FileIO):
 
 
 def _safe_stream(stream: TextIO) -> TextIO:
-    """The same stream, whose writes do not fail."""
+    """The same stream, whose writes do not fail. Characters that its encoding lacks are escaped."""
     buffer = BufferedWriter(_SafeStream(stream.fileno(), "w", closefd=False))
     return TextIOWrapper(buffer, stream.encoding, "backslashreplace", line_buffering=bool(stream.line_buffering))
-
-
-def _protect_streams() -> None:
-    """Keep write errors of the standard streams from ending the program, unless the streams have been replaced.
-
-    A training then goes on if its messages fill a disk, or if nobody reads them any more, as after `| head`. Characters
-    that the encoding of a stream lacks are escaped.
-    """
-    if sys.stdout is sys.__stdout__ and sys.stdout is not None:
-        sys.stdout = _safe_stream(sys.stdout)
-    if sys.stderr is sys.__stderr__ and sys.stderr is not None:
-        sys.stderr = _safe_stream(sys.stderr)

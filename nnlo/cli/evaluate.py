@@ -15,7 +15,6 @@ from nnlo.manager import MPIManager
 from nnlo.model.scores.trained_loss import LossKind, TrainedLoss
 from nnlo.model.weight_files import read_provenance
 from nnlo.options import build_options
-from nnlo.reporting.files import OutputFiles
 from nnlo.resolve.data_lists import scores_only_test_data
 from nnlo.resolve.evaluation import require_class_labels
 from nnlo.resolve.held_out import HeldOutFiles
@@ -99,13 +98,8 @@ def evaluate(manager: MPIManager, user_options: Values, test_files: HeldOutFiles
     print(f"{builder.name}: {format_metrics(metrics)} ({builder.origin})", flush=True)
     for path in list_export_files(paths):
         announce(f"wrote {path}", verbose=True)
-    if "output" in user_options:
-        _write_metrics(files, {"model": builder.name, "weights": str(builder.origin), **metrics})
-
-
-def _write_metrics(files: OutputFiles, document: Mapping[str, Any]) -> None:
-    """Write the JSON file, beside those of earlier evaluations unless they may be overwritten. Raises WriteError."""
-    endings = itertools.chain(["evaluation.json"], (f"evaluation-{number}.json" for number in itertools.count(2)))
-    path = next(path for path in map(files.path_for, endings) if files.overwrite or not path.exists())
-    write_history(path, document)
-    announce(f"wrote {path}", verbose=True)
+    if "output" in user_options:  # beside the files of earlier evaluations, unless they may be overwritten
+        endings = itertools.chain(["evaluation.json"], (f"evaluation-{number}.json" for number in itertools.count(2)))
+        path = next(path for path in map(files.path_for, endings) if files.overwrite or not path.exists())
+        write_history(path, {"model": builder.name, "weights": str(builder.origin), **metrics})
+        announce(f"wrote {path}", verbose=True)

@@ -111,14 +111,9 @@ class TrainingRunFactory(RunFactory):
 
 
 def load_planner(arguments: ExperimentArguments, warns: bool = True) -> ExperimentPlanner:
-    """Read the experiment's file and check its runs.
+    """Read the experiment's file and check its runs. Raises OptionsError if it is invalid, or a run cannot work.
 
-    Args:
-        arguments: The command line.
-        warns: Whether to warn of ignored settings in a file of nn_distributed_training.
-
-    Raises:
-        OptionsError: If the file is invalid, or one of its runs cannot work.
+    `warns` is for ignored settings in a file of nn_distributed_training.
     """
     assert arguments.file is not None
     factory = TrainingRunFactory()

@@ -9,13 +9,11 @@ and `<!-- /options -->`. The NAME `combinations` stands for the tables of what g
 from __future__ import annotations
 
 import argparse
-import dataclasses
 import importlib
 import re
 import sys
 from collections.abc import Collection, Iterator
 from pathlib import Path
-from typing import Any
 
 from nnlo.algos import MODES
 from nnlo.cli.command import Command, format_default
@@ -47,18 +45,14 @@ def format_tables(command: Command, only: str | None = None, known: Collection[R
         rows = list(_option_rows(command, group))
         repeated += [re.sub(r" [A-Z][^`]*", "", row[0]) for row in rows if row in known]
         if new := [row for row in rows if row not in known]:
-            tables.append(_format_table(group.title or "", new))
+            lines = [f"### {group.title or ''}", "", "| option | description |", "| --- | --- |"]
+            for flags, default, description in new:
+                cells = flags, f"{description} (default {default})" if default else description
+                lines.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |")
+            tables.append("\n".join([*lines, ""]))
     if repeated:
         tables.append(f"It also takes these [options of TrainingDriver](#trainingdriver): {', '.join(repeated)}.\n")
     return "\n".join(tables)
-
-
-def _format_table(title: str, rows: list[Row]) -> str:
-    lines = [f"### {title}", "", "| option | description |", "| --- | --- |"]
-    for flags, default, description in rows:
-        text = f"{description} (default {default})" if default else description
-        lines.append(f"| {_escape_cell(flags)} | {_escape_cell(text)} |")
-    return "\n".join([*lines, ""])
 
 
 def _option_rows(command: Command, group: argparse._ArgumentGroup) -> Iterator[Row]:
@@ -69,24 +63,15 @@ def _option_rows(command: Command, group: argparse._ArgumentGroup) -> Iterator[R
             continue
         if field is None:
             yield _format_flags(action), "", _escape_markdown((action.help or "") % {"prog": command.parser.prog})
-        else:
-            yield _format_flags(action), _format_default(field), _describe(field)
-
-
-def _format_default(field: dataclasses.Field[Any]) -> str:
-    """The default as Markdown; empty for None, False and empty collections."""
-    default = default_of(field)
-    if default is None or default is False or default in ((), {}):
-        return ""
-    return "on" if default is True else _as_code(format_default(default))
-
-
-def _describe(field: dataclasses.Field[Any]) -> str:
-    """The description of an option, and its choices."""
-    choices = field.metadata["choices"]
-    return _escape_markdown(field.metadata["help"]) + (
-        f"; one of {', '.join(map(_as_code, choices()))}" if choices else ""
-    )
+            continue
+        default = default_of(field)
+        shown = "on" if default is True else _as_code(format_default(default))
+        if default is None or default is False or default in ((), {}):
+            shown = ""
+        description = _escape_markdown(field.metadata["help"])
+        if choices := field.metadata["choices"]:
+            description += f"; one of {', '.join(map(_as_code, choices()))}"
+        yield _format_flags(action), shown, description
 
 
 def _format_flags(action: argparse.Action) -> str:
@@ -100,13 +85,7 @@ def _as_code(text: str) -> str:
 
 
 def _escape_markdown(text: str) -> str:
-    """Escape characters that Markdown would interpret."""
     return text.replace("<", "&lt;").replace("*", "\\*")
-
-
-def _escape_cell(text: str) -> str:
-    """Escape |, which would end a table cell."""
-    return text.replace("|", "\\|")
 
 
 def format_combinations() -> str:

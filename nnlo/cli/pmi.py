@@ -23,16 +23,12 @@ def command() -> Command:
 def print_pmi(words: Sequence[str]) -> NoReturn:
     """Print the plugin's name, and exit. Raises MpiFault if no MPI library can be loaded."""
     command().parse(words)
-    print(choose_pmi(_identify_library(), find_default_pmi()))
-    sys.exit(0)  # a command that returns would tell `nnlo supervise` that the job is done
-
-
-def _identify_library() -> MpiLibrary:
-    """The library that mpi4py loads. MPI is not started, since some libraries cannot start without a launcher."""
+    # MPI is not started, since some libraries cannot start without a launcher.
     query = [sys.executable, "-m", "mpi4py", "--mpi-lib-version"]
     done = subprocess.run(query, capture_output=True, text=True, check=False)
     if done.returncode:
         errors = [line for line in done.stderr.splitlines() if "Error: " in line]
         reason = errors[-1] if errors else done.stderr.strip() or f"mpi4py has ended with exit code {done.returncode}"
         raise MpiFault(describe_missing_library(RuntimeError(reason)))
-    return MpiLibrary(done.stdout)
+    print(choose_pmi(MpiLibrary(done.stdout), find_default_pmi()))
+    sys.exit(0)  # a command that returns would tell `nnlo supervise` that the job is done

@@ -57,14 +57,7 @@ _READING_OPTIONS = (
 
 
 def write_predictions(command_line: Command, user_options: Values, comm: Any) -> list[Path] | None:
-    """Write the predictions that the options ask for; all ranks of `comm` call this.
-
-    Returns:
-        The files that were written on rank 0, None elsewhere.
-
-    Raises:
-        OptionsError, DataError: On every rank.
-    """
+    """Write the predictions, and return their files on rank 0. All ranks of `comm` call this, and raise alike."""
     world = choose_masterless_world(comm)
 
     async def run(transport: Transport) -> list[Path]:

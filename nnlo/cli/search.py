@@ -17,7 +17,6 @@ from nnlo.optimize.reporting.progress import describe_result
 from nnlo.optimize.reporting.weights import FrontWeights
 from nnlo.optimize.search import Search
 from nnlo.optimize.space import Space
-from nnlo.optimize.trial import Trial
 from nnlo.resolve.held_out import HeldOutFiles, may_lose_ranks, run_alone, score_in_job
 from nnlo.storage.io.atomic import merge_write_errors
 from nnlo.storage.io.files import write_history
@@ -48,11 +47,7 @@ def print_dry_run(comm: Any, config: SearchConfig, space: Space, plan: SearchPla
 
 
 def print_summary(search: Search, files: SearchFiles) -> None:
-    """Print the best trials and the files that were written.
-
-    Raises:
-        WriteError: After printing, if a file of the search is missing.
-    """
+    """Print the best trials and the files that were written. Then raise WriteError if a file is missing."""
     best = search.best
     if best is None:
         lines = ["no trial ended well"]
@@ -77,10 +72,8 @@ def score_best_trial(
     """Print the summary, score the best trial's saved weights, and write the result beside them. All ranks call this.
 
     Args:
-        comm: All ranks of the job.
         search: The search on rank 0; None elsewhere.
         space: Its space. Only plain choices can be sent to other ranks.
-        files: The files of the search.
         find_test: Gives the test data for the parameters of a trial.
     """
     best = search.best if search else None
@@ -102,6 +95,13 @@ def score_best_trial(
     def build(ranks: Any) -> MPIManager:
         return test_files().build_scoring(files.best_weights.files.pt, signals, ranks)
 
+    def write_score(metrics: dict[str, float] | None) -> None:
+        assert best is not None and metrics is not None
+        test_data = str(test_files().options["test_data"])
+        print(f"#{best.number}: {format_metrics(metrics, 'test_')}", flush=True)
+        write_history(files.folder / TEST_FILE, {"trial": best.number, "test_data": test_data, "test": metrics})
+        print(f"  {files.folder / TEST_FILE}", flush=True)
+
     with SignalCatcher() as signals:
         is_shared = bool(run_alone(comm, prepare))
         has_best = best is not None
@@ -111,15 +111,4 @@ def score_best_trial(
                 parameters = comm.bcast(parameters)
         if has_best:
             metrics = score_in_job(comm, build, is_shared)
-            run_alone(comm, lambda: _write_score(best, metrics, files, test_files()))
-
-
-def _write_score(
-    best: Trial | None, metrics: dict[str, float] | None, files: SearchFiles, test_files: HeldOutFiles
-) -> None:
-    assert best is not None
-    assert metrics is not None
-    print(f"#{best.number}: {format_metrics(metrics, 'test_')}", flush=True)
-    path = files.folder / TEST_FILE
-    write_history(path, {"trial": best.number, "test_data": str(test_files.options["test_data"]), "test": metrics})
-    print(f"  {path}", flush=True)
+            run_alone(comm, lambda: write_score(metrics))

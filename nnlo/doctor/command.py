@@ -12,7 +12,6 @@ import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from types import TracebackType
 from typing import NoReturn
 
 from nnlo.cli.command import Command, run
@@ -91,19 +90,8 @@ def command() -> Command:
 def _format_report(checks: CheckRunner, as_json: bool) -> str:
     if not as_json:
         return format_verdicts(checks.verdicts)
-    return json.dumps(
-        verdicts_to_json(checks.verdicts, {"version": __version__, "ranks": checks.ranks, "hosts": checks.hosts}),
-        indent=1,
-    )
-
-
-def _name_temporary_folder() -> Path:
-    """A folder for the data of --train, which is not created yet. Each rank names its own: hosts may share no disk."""
-    try:
-        parent = Path(tempfile.gettempdir())
-    except FileNotFoundError:  # no folder is writable, which the training then reports on all ranks
-        parent = Path.cwd()
-    return parent / f"nnlo-doctor-{uuid.uuid4().hex}"
+    about = {"version": __version__, "ranks": checks.ranks, "hosts": checks.hosts}
+    return json.dumps(verdicts_to_json(checks.verdicts, about), indent=1)
 
 
 def run_doctor(argv: Sequence[str] | None) -> int:
@@ -113,7 +101,13 @@ def run_doctor(argv: Sequence[str] | None) -> int:
     launchers end a job as soon as one of its processes exits with another code.
     """
     options = build_options(DoctorOptions, command().parse(argv))
-    folder = _name_temporary_folder() if options.train else None
+    folder = None
+    if options.train:  # each rank names its own folder, since hosts may share no disk
+        try:
+            parent = Path(tempfile.gettempdir())
+        except FileNotFoundError:  # no folder is writable, which the training then reports on all ranks
+            parent = Path.cwd()
+        folder = parent / f"nnlo-doctor-{uuid.uuid4().hex}"
     checks = CheckRunner(options.data, options.output, options.split_batches or options.train, folder, options.timeout)
     is_first = launched_rank() == 0
     with CrashGuard(options.timeout, prints=is_first, folder=folder) as guard:
@@ -158,7 +152,7 @@ class CrashGuard:
         data = message.encode()
         self._process.stdin.write(len(data).to_bytes(8, "little") + data)
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
+    def __exit__(self, *_: object) -> None:
         assert self._process.stdin is not None
         self.set_message("")
         self._process.stdin.close()

@@ -42,8 +42,7 @@ def check_locks(data: Path) -> Verdict:
             fix = "wait until that process has closed the file, or end it"
             return Verdict("file locks", FAIL, f"{name} is locked, open for writing in {holder}", fix)
     folder = data if os.path.isdir(data) else Path(names[0]).parent
-    error_text = _try_locking(folder)
-    if error_text:
+    if error_text := _try_locking(folder):
         fix = "nnlo reads without locks; for other programs set HDF5_USE_FILE_LOCKING=FALSE"
         return Verdict("file locks", WARN, f"{folder}: {error_text}", fix)
     return Verdict("file locks", OK, f"they work in {folder.absolute()}" + (", and no file is locked" if names else ""))
@@ -95,36 +94,28 @@ def check_filters(data: Path) -> Verdict:
     """Whether the HDF5 filters that the files need are installed; without files, lists those that are."""
     import h5py
 
+    from nnlo.data.hdf5.files import find_missing_filter, list_filters, open_file
+
     names = find_data_files(data)
+    known = {number: label for label, number in BUILT_IN_FILTERS.items()}
     needed = set[str]()
+    datasets: list[h5py.Dataset] = []
     for name in names[:MAX_FILES]:
-        missing = _find_missing_filter(name, needed)
-        if missing:
-            return Verdict("HDF5 filters", FAIL, f"{name}: {missing[0]}", missing[1])
+        datasets.clear()
+        with open_file(name) as file:
+            file.visititems(lambda _, item: datasets.append(item) if isinstance(item, h5py.Dataset) else None)
+            for dataset in datasets:
+                if missing := find_missing_filter(dataset):
+                    return Verdict("HDF5 filters", FAIL, f"{name}: {missing[0]}", missing[1])
+                filters = list_filters(dataset)
+                needed |= {known.get(code) or word.decode(errors="replace") for code, _, _, word in filters}
     if names:
         opened = f"{min(len(names), MAX_FILES)} of {len(names)} files"
         return Verdict("HDF5 filters", OK, f"all that {opened} need: {', '.join(sorted(needed)) or 'none'}")
     available = [name for name, number in BUILT_IN_FILTERS.items() if h5py.h5z.filter_avail(number)]
-    if importlib.util.find_spec("hdf5plugin"):
-        more = " and those of hdf5plugin"
-    else:
-        more = "; more come with pip install hdf5plugin"
+    has_plugin = importlib.util.find_spec("hdf5plugin")
+    more = " and those of hdf5plugin" if has_plugin else "; more come with pip install hdf5plugin"
     return Verdict("HDF5 filters", OK, ", ".join(available) + more)
-
-
-def _find_missing_filter(name: str, needed: set[str]) -> tuple[str, str] | None:
-    """The first filter missing for the file, and the fix; None if there is none. Adds the names of all to `needed`."""
-    import h5py
-
-    from nnlo.data.hdf5.files import find_missing_filter, list_filters, open_file
-
-    known = {number: label for label, number in BUILT_IN_FILTERS.items()}
-    with open_file(name) as file:
-        datasets: list[h5py.Dataset] = []
-        file.visititems(lambda _, item: datasets.append(item) if isinstance(item, h5py.Dataset) else None)
-        for dataset in datasets:
-            needed |= {known.get(code) or word.decode(errors="replace") for code, _, _, word in list_filters(dataset)}
-        return next((missing for dataset in datasets if (missing := find_missing_filter(dataset))), None)
 
 
 def check_free_space(output: Path) -> Verdict:

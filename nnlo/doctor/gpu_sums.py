@@ -70,14 +70,10 @@ def check_path(path: SumPath, comm: Any, workers: int, split_batches: bool) -> V
     deviation = (ratios - 1).abs().max().item()
     finding = f"{STEPS} steps of {workers} worker{'s' * (workers > 1)} agree with the host"
     if workers > 1:
-        finding += _describe_bandwidth(comm.allgather(starts)[-1])  # the last rank is a worker
+        times = comm.allgather(starts)[-1]  # the last rank is a worker
+        seconds = (times[-1] - times[-1 - TIMED_STEPS]) / TIMED_STEPS  # the first steps connect the ranks
+        nbytes = LAYERS * WEIGHTS * torch.float32.itemsize
+        finding += f"; {nbytes / 1e6:.0f} MB are all-reduced in buckets at {nbytes / seconds / 1e9:.2g} GB/s or more"
     if deviation <= TOLERANCE:
         return Verdict(path.name, OK, finding)
     return path.fail(f"the result differs from the host's by up to {deviation:.2%}")
-
-
-def _describe_bandwidth(starts: list[float]) -> str:
-    """The gradient's bytes over the time of a whole step. The first steps connect the ranks, and do not count."""
-    nbytes = LAYERS * WEIGHTS * torch.float32.itemsize
-    seconds = (starts[-1] - starts[-1 - TIMED_STEPS]) / TIMED_STEPS
-    return f"; {nbytes / 1e6:.0f} MB are all-reduced in buckets at {nbytes / seconds / 1e9:.2g} GB/s or more"

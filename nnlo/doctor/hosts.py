@@ -8,9 +8,10 @@ import os
 import shutil
 import sys
 from collections import Counter
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import TypeVar
 
 from nnlo.doctor.software import find_drivers
 from nnlo.doctor.verdict import OK, WARN, Verdict, format_ranks
@@ -24,7 +25,10 @@ from nnlo.runtime.threads import (
     own_placement,
     threads_per_rank,
 )
+from nnlo.text.formatting import pluralize
 from nnlo.training.config.devices import CPU, DeviceArguments
+
+T = TypeVar("T")
 
 UNBIND_FIX = (
     "start without binding: mpirun --bind-to none (Open MPI), mpirun -bind-to none (MPICH), srun --cpu-bind=none"
@@ -41,9 +45,7 @@ class RankInfo:
     """What one rank reports about its place.
 
     Attributes:
-        host: The name of its host.
         cores: The cores that it may use.
-        host_cores: How many cores the host has.
         threads: OMP_NUM_THREADS; 0 if it is not set.
         gpus: The names of the GPUs that torch sees.
         visible: What tells these GPUs from those that other ranks see.
@@ -68,23 +70,12 @@ class RankInfo:
 
     @classmethod
     def of_this_process(cls) -> RankInfo:
-        """Collect the information about this process."""
         host, cores = own_placement()
         limits = ThreadLimits.of_this_process()
         gpus, visible, kind = _find_gpus()
-        return cls(
-            host,
-            list(cores),
-            os.cpu_count() or 1,
-            limits.requested,
-            gpus,
-            visible,
-            next(iter(find_drivers()), ""),
-            kind,
-            count_hyperthreads(cores),
-            limits.quota,
-            limits.slot,
-        )
+        vendor = next(iter(find_drivers()), "")
+        info = cls(host, list(cores), os.cpu_count() or 1, limits.requested, gpus, visible, vendor, kind)
+        return replace(info, hyperthreads=count_hyperthreads(cores), quota=limits.quota, slot=limits.slot)
 
     @property
     def place(self) -> Placement:
@@ -103,15 +94,18 @@ def _find_gpus() -> tuple[list[str], str, str]:
 
 
 def ranks_by_host(job: Sequence[RankInfo]) -> dict[str, list[int]]:
-    """The ranks of each host."""
-    return {
-        host: [rank for rank, info in enumerate(job) if info.host == host]
-        for host in Counter(info.host for info in job)
-    }
+    return _group_ranks(info.host for info in job)
+
+
+def _group_ranks(values: Iterable[T]) -> dict[T, list[int]]:
+    """The ranks that have each value, given that of every rank."""
+    groups: dict[T, list[int]] = {}
+    for rank, value in enumerate(values):
+        groups.setdefault(value, []).append(rank)
+    return groups
 
 
 def check_hosts(job: Sequence[RankInfo]) -> Verdict:
-    """List the ranks of each host."""
     spread = ", ".join(f"{format_ranks(ranks)} on {host}" for host, ranks in ranks_by_host(job).items())
     return Verdict("hosts", OK, spread)
 
@@ -133,7 +127,9 @@ def check_cores(job: Sequence[RankInfo], split_batches: bool = False) -> Verdict
         workers = [rank for rank in ranks if rank not in masters]
         if verdict := _check_requested_threads(job, workers, threads):
             return verdict
-    return Verdict("cores", OK, f"{'; '.join(_describe_core_masks(job))}, torch gets {_describe_threads(job, threads)}")
+    groups = _group_ranks(f"{len(info.cores)} of {info.host_cores}" for info in job)
+    masks = "; ".join(f"{format_ranks(ranks)} may use {share} cores" for share, ranks in groups.items())
+    return Verdict("cores", OK, f"{masks}, torch gets {_describe_threads(job, threads)}")
 
 
 def _count_threads(job: Sequence[RankInfo], rank: int, masters: Sequence[int]) -> int:
@@ -164,33 +160,14 @@ def _check_requested_threads(job: Sequence[RankInfo], workers: Sequence[int], th
     return None
 
 
-def _describe_core_masks(job: Sequence[RankInfo]) -> list[str]:
-    """How many of its host's cores each rank may use, as text; equal ranks are listed together."""
-    ranks_by_count: dict[tuple[int, int], list[int]] = {}
-    for rank, info in enumerate(job):
-        ranks_by_count.setdefault((len(info.cores), info.host_cores), []).append(rank)
-    return [
-        f"{format_ranks(ranks)} may use {allowed} of {total} cores"
-        for (allowed, total), ranks in ranks_by_count.items()
-    ]
-
-
 def _describe_threads(job: Sequence[RankInfo], threads: Sequence[int]) -> str:
-    """The `threads` of each rank, as text."""
-    if set(threads) == {job[0].threads}:
-        return f"{_format_threads(job[0].threads)} a rank (OMP_NUM_THREADS)"
-    if len(job) == 1:
-        return _format_threads(threads[0])
-    ranks_by_count: dict[int, list[int]] = {}
-    for rank, count in enumerate(threads):
-        ranks_by_count.setdefault(count, []).append(rank)
-    if len(ranks_by_count) == 1:
-        return f"{_format_threads(*ranks_by_count)} a rank"
-    return ", ".join(f"{_format_threads(count)} on {format_ranks(ranks)}" for count, ranks in ranks_by_count.items())
-
-
-def _format_threads(count: int) -> str:
-    return f"{count} thread{'s' * (count != 1)}"
+    groups = _group_ranks(pluralize(count, "thread") for count in threads)
+    if len(groups) > 1:
+        return ", ".join(f"{count} on {format_ranks(ranks)}" for count, ranks in groups.items())
+    (count,) = groups
+    if threads[0] == job[0].threads:
+        return f"{count} a rank (OMP_NUM_THREADS)"
+    return count if len(job) == 1 else f"{count} a rank"
 
 
 def list_workers(ranks: int, split_batches: bool) -> list[int]:
@@ -275,16 +252,11 @@ def check_host_sharing(job: Sequence[RankInfo], can_share: Sequence[bool]) -> li
 
 def check_cuda_aware(library: MpiLibrary) -> Verdict:
     """Whether MPI can read GPU memory. For information only: nnlo always passes it host memory."""
-    answer = "yes" if _has_cuda_support(library) else "no"
-    return Verdict("CUDA-aware MPI", OK, f"{answer}; not needed: what ranks exchange goes through the host's memory")
-
-
-def _has_cuda_support(library: MpiLibrary) -> bool:
-    """The answer of the MPI extension that tells this, Open MPI's or MPICH's; False if there is neither."""
     loaded = ctypes.CDLL(str(library.path) if library.path else None)
-    if hasattr(loaded, "MPIX_Query_cuda_support"):
-        return bool(loaded.MPIX_Query_cuda_support())
-    answer = ctypes.c_int(0)
-    if hasattr(loaded, "MPIX_GPU_query_support"):
-        loaded.MPIX_GPU_query_support(CUDA_GPUS, ctypes.byref(answer))
-    return bool(answer.value)
+    is_aware = ctypes.c_int(0)
+    if hasattr(loaded, "MPIX_Query_cuda_support"):  # Open MPI's extension
+        is_aware.value = loaded.MPIX_Query_cuda_support()
+    elif hasattr(loaded, "MPIX_GPU_query_support"):  # MPICH's
+        loaded.MPIX_GPU_query_support(CUDA_GPUS, ctypes.byref(is_aware))
+    answer = "yes" if is_aware.value else "no"
+    return Verdict("CUDA-aware MPI", OK, f"{answer}; not needed: what ranks exchange goes through the host's memory")

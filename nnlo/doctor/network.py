@@ -12,6 +12,7 @@ import os
 import random
 import statistics
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from nnlo.comm.sum_sizes import choose_bucket_bytes, suits_ring
@@ -75,25 +76,17 @@ async def _measure_pairs(transport: Transport, rank_pairs: Sequence[Pair]) -> di
     """The speeds that this rank measured as the first of a pair; pairs with a common rank take turns."""
     speed_of_pair = {}
     for turn in (rank_pairs[::2], rank_pairs[1::2]):
-        for pair in turn:
-            if transport.id in pair:
-                speed = await _measure_pair(transport, pair)
-                if transport.id == pair[0]:
-                    speed_of_pair[pair] = speed
+        for first, second in (pair for pair in turn if transport.id in pair):
+            channel = transport.channel(second if transport.id == first else first, TAG, LARGE)
+            channel.post_recv()
+            if transport.id == first:
+                latency, seconds = [await _time_one_way(transport, channel, nbytes) for nbytes in (SMALL, LARGE)]
+                await _send(transport, channel, SMALL, stop=True)
+                speed_of_pair[first, second] = latency, LARGE / seconds
+            else:
+                await _echo(transport, channel)
         await transport.all_gather_bytes(b"")
     return speed_of_pair
-
-
-async def _measure_pair(transport: Transport, pair: Pair) -> Speed:
-    first = transport.id == pair[0]
-    channel = transport.channel(pair[1] if first else pair[0], TAG, LARGE)
-    channel.post_recv()
-    if not first:
-        await _echo(transport, channel)
-        return 0.0, 0.0
-    latency, seconds = [await _time_one_way(transport, channel, nbytes) for nbytes in (SMALL, LARGE)]
-    await _send(transport, channel, SMALL, stop=True)
-    return latency, LARGE / seconds
 
 
 async def _time_one_way(transport: Transport, channel: Channel, nbytes: int) -> float:
@@ -156,17 +149,22 @@ def judge_speeds(name: str, speed_of_pair: dict[Pair, Speed], job: Sequence[Rank
 def check_contents(comm: Any, library: MpiLibrary, announce: Callable[[Verdict], None]) -> Verdict:
     """Pass a large message round each host, and then round the job. All ranks must call it, and get the same verdict.
 
-    Args:
-        comm: The communicator of the job.
-        library: Its MPI library.
-        announce: Called before each exchange, with the verdict for the case that MPI ends the process or hangs.
+    `announce` is called before each exchange, with the verdict for the case that MPI ends the process or hangs.
     """
     from nnlo.comm.mpi.lifecycle import MPI
 
     host = comm.Split_type(MPI.COMM_TYPE_SHARED)
-    namespace = _identify_user_namespace()
-    are_separate = comm.allreduce(host.bcast(namespace) != namespace, MPI.LOR)
-    rings = [(host, _describe_host_failure(library, are_separate))]
+    namespace = ""
+    with suppress(OSError):  # a system without user namespaces
+        namespace = os.readlink("/proc/self/ns/user")
+    finding = f"MPI does not deliver {_MESSAGE} unchanged within a host"
+    fixes = ["set MPIR_CVAR_CH4_CMA_ENABLE=0 for all ranks"] if library.family == MPICH else []
+    if comm.allreduce(host.bcast(namespace) != namespace, MPI.LOR):
+        finding += ", where ranks have user namespaces of their own, as in separate containers"
+        fixes.append("start the ranks of a host in one container")
+    else:
+        fixes.append("use another MPI library")
+    rings = [(host, Verdict(CONTENTS_CHECK, FAIL, finding, ", or ".join(fixes)))]
     if host.size < comm.size:
         rings.append((comm, _BETWEEN_HOSTS))
     try:
@@ -177,26 +175,6 @@ def check_contents(comm: Any, library: MpiLibrary, announce: Callable[[Verdict],
     finally:
         host.Free()
     return Verdict(CONTENTS_CHECK, OK, f"MPI delivers {_MESSAGE} unchanged to each rank")
-
-
-def _describe_host_failure(library: MpiLibrary, are_separate: bool) -> Verdict:
-    """The verdict if the message fails within a host; `are_separate` is whether its ranks' user namespaces differ."""
-    finding = f"MPI does not deliver {_MESSAGE} unchanged within a host"
-    fixes = ["set MPIR_CVAR_CH4_CMA_ENABLE=0 for all ranks"] if library.family == MPICH else []
-    if are_separate:
-        finding += ", where ranks have user namespaces of their own, as in separate containers"
-        fixes.append("start the ranks of a host in one container")
-    else:
-        fixes.append("use another MPI library")
-    return Verdict(CONTENTS_CHECK, FAIL, finding, ", or ".join(fixes))
-
-
-def _identify_user_namespace() -> str:
-    """The name of this process's user namespace; empty on a system that has none."""
-    try:
-        return os.readlink("/proc/self/ns/user")
-    except OSError:
-        return ""
 
 
 def _arrives_unchanged(ring: Any) -> bool:
@@ -251,7 +229,6 @@ def judge_sums(hosts: int, nbytes: int, ring: float, native: float) -> Verdict:
     times = f"{1e3 * ring:,.1f} ms by nnlo's ring and {1e3 * native:,.1f} ms by MPI's own"
     finding = f"{BUCKETS} buckets of {nbytes >> 20} MiB among {hosts} hosts take {times}"
     if native <= ADVISED_RATIO * ring:
-        return Verdict(
-            SUMS_CHECK, WARN, finding, "in allreduce and local on CPUs, give --collective-backend mpi-native"
-        )
+        fix = "in allreduce and local on CPUs, give --collective-backend mpi-native"
+        return Verdict(SUMS_CHECK, WARN, finding, fix)
     return Verdict(SUMS_CHECK, OK, f"{finding}, so keep the default")

@@ -36,14 +36,10 @@ class CheckRunner:
     """Runs all checks of a job.
 
     Attributes:
-        data: The training data to check.
-        output: The output folder to check.
         split_batches: Whether the training will have that option, with which rank 0 is a worker too.
         training_folder: Where the comparison with DDP may write its data; None to leave that comparison out.
         timeout: The seconds that DDP may take to start.
         verdicts: The verdicts so far: at first those of this process, in the end those of the whole job.
-        ranks: The number of ranks of the job.
-        hosts: The names of its hosts.
         gpu_workers: The number of its workers, if each has a GPU; else 0.
     """
 
@@ -60,9 +56,8 @@ class CheckRunner:
     def run(self, before_mpi: Callable[[], None]) -> None:
         """Run all checks.
 
-        Args:
-            before_mpi: Called before each use of MPI that may end this process or hang. During the call, `verdicts`
-                has the verdict for that case.
+        `before_mpi` is called before each use of MPI that may end this process or hang. During the call, `verdicts`
+        has the verdict for that case.
         """
         local_checks = {
             "versions": software.check_versions,

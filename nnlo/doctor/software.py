@@ -49,7 +49,12 @@ AMD_DEVICE = Path("/dev/kfd")
 
 def check_versions() -> Verdict:
     """Whether all required packages are installed and can be imported."""
-    errors = [error for name in IMPORTED if (error := _try_import(name))]
+    errors = []
+    for name in IMPORTED:
+        try:
+            importlib.import_module(name)
+        except (ImportError, OSError) as error:
+            errors.append(f"{name} cannot be imported ({describe_error(error)})")
     finding = ", ".join([f"Python {platform.python_version()}", *(f"{name} {_version_of(name)}" for name in PACKAGES)])
     missing = [name for name in PACKAGES if _version_of(name) == "missing"]
     if not errors and not missing:
@@ -67,15 +72,6 @@ def _version_of(name: str) -> str:
         return "missing"
 
 
-def _try_import(name: str) -> str:
-    """The reason why a package cannot be imported; empty if it can."""
-    try:
-        importlib.import_module(name)
-    except (ImportError, OSError) as error:
-        return f"{name} cannot be imported ({describe_error(error)})"
-    return ""
-
-
 def check_wheels() -> Verdict:
     """Whether there is more than one MPI wheel: they overwrite each other's mpirun.
 
@@ -83,9 +79,8 @@ def check_wheels() -> Verdict:
     """
     installed = installed_wheels()
     if len(installed) > 1:
-        return Verdict(
-            "MPI wheels", FAIL, f"{' and '.join(installed)} are in one environment", reinstall_advice(installed)
-        )
+        finding = f"{' and '.join(installed)} are in one environment"
+        return Verdict("MPI wheels", FAIL, finding, reinstall_advice(installed))
     return Verdict("MPI wheels", OK, "".join(installed) or "none, so MPI comes from elsewhere")
 
 
@@ -195,24 +190,15 @@ def _read_version(file: Path) -> str:
 
 def check_libraries(mpi: MpiLibrary) -> Verdict:
     """List the versions of the driver, of CUDA or ROCm, of NCCL and of MPI, for a bug report."""
-    drivers = [f"{vendor} driver {version}" for vendor, version in find_drivers().items()]
-    parts = [*(drivers or ["no GPU driver"]), _describe_toolkit(), _describe_nccl(), mpi.name]
-    return Verdict("libraries", OK, ", ".join(parts))
-
-
-def _describe_toolkit() -> str:
-    import torch  # only now: the doctor has to start without torch
-
-    if torch.version.hip:
-        return f"ROCm {torch.version.hip}"
-    return f"CUDA {torch.version.cuda}" if torch.version.cuda else "no CUDA or ROCm"
-
-
-def _describe_nccl() -> str:
-    import torch.cuda.nccl
+    import torch.cuda.nccl  # only now: the doctor has to start without torch
     import torch.distributed as dist
 
-    if not (dist.is_available() and dist.is_nccl_available()):
-        return "no NCCL"
-    version = ".".join(map(str, torch.cuda.nccl.version()))  # type: ignore[no-untyped-call]
-    return f"RCCL {version}" if torch.version.hip else f"NCCL {version}"
+    drivers = [f"{vendor} driver {version}" for vendor, version in find_drivers().items()] or ["no GPU driver"]
+    toolkit = f"CUDA {torch.version.cuda}" if torch.version.cuda else "no CUDA or ROCm"
+    if torch.version.hip:
+        toolkit = f"ROCm {torch.version.hip}"
+    nccl = "no NCCL"
+    if dist.is_available() and dist.is_nccl_available():
+        version = ".".join(map(str, torch.cuda.nccl.version()))  # type: ignore[no-untyped-call]
+        nccl = f"RCCL {version}" if torch.version.hip else f"NCCL {version}"
+    return Verdict("libraries", OK, ", ".join([*drivers, toolkit, nccl, mpi.name]))

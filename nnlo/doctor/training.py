@@ -55,7 +55,6 @@ class TrainingCheck:
     """The comparison on all ranks of `comm`, each of which calls `run`. An error on a single rank ends the job.
 
     Args:
-        comm: The mpi4py communicator.
         folder: A folder that this rank may create for the data. The caller removes it.
         timeout: The seconds that torch's process group may take to start.
         announce: Called with the name of each stage before it begins, since any stage may hang or end the job.

@@ -28,29 +28,22 @@ class Verdict:
 
 
 def merge_verdicts(by_rank: Sequence[Sequence[Verdict]]) -> list[Verdict]:
-    """Merge the verdicts of all ranks, `by_rank` in the order of ranks, into one for each name."""
-    names = dict.fromkeys(verdict.name for verdicts in by_rank for verdict in verdicts)
-    return [
-        _merge_one_check(
-            name,
-            [(rank, verdict) for rank, verdicts in enumerate(by_rank) for verdict in verdicts if verdict.name == name],
-        )
-        for name in names
-    ]
-
-
-def _merge_one_check(name: str, ranked: Sequence[tuple[int, Verdict]]) -> Verdict:
-    """Merge verdicts of one name, each with its rank: the worst status, with the ranks' findings if they differ."""
-    by_verdict: dict[Verdict, list[int]] = {}
-    for rank, verdict in ranked:
-        by_verdict.setdefault(verdict, []).append(rank)
-    if len(by_verdict) == 1:
-        return ranked[0][1]
-    worst = max((verdict for _, verdict in ranked), key=lambda verdict: ORDER.index(verdict.status))
-    findings = "; ".join(f"{verdict.found} ({format_ranks(ranks)})" for verdict, ranks in by_verdict.items())
-    if worst.status == OK and name in SAME_EVERYWHERE:
-        return Verdict(name, FAIL, findings, SAME_EVERYWHERE[name])
-    return Verdict(name, worst.status, findings, worst.fix)
+    """Merge the verdicts of all ranks into one for each name: the worst, with the ranks' findings if they differ."""
+    by_name: dict[str, dict[Verdict, list[int]]] = {}
+    for rank, verdicts in enumerate(by_rank):
+        for verdict in verdicts:
+            by_name.setdefault(verdict.name, {}).setdefault(verdict, []).append(rank)
+    merged = []
+    for name, by_verdict in by_name.items():
+        worst = max(by_verdict, key=lambda verdict: ORDER.index(verdict.status))
+        findings = "; ".join(f"{verdict.found} ({format_ranks(ranks)})" for verdict, ranks in by_verdict.items())
+        if len(by_verdict) == 1:
+            merged.append(worst)
+        elif worst.status == OK and name in SAME_EVERYWHERE:
+            merged.append(Verdict(name, FAIL, findings, SAME_EVERYWHERE[name]))
+        else:
+            merged.append(Verdict(name, worst.status, findings, worst.fix))
+    return merged
 
 
 def format_ranks(ranks: Sequence[int]) -> str:
