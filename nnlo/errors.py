@@ -200,9 +200,7 @@ def describe_error(error: BaseException) -> str:
 def describe_with_location(error: BaseException, known: str | None = None) -> str:
     """Describe an exception with the innermost line of the user's code: "KeyError: 'gain' in layers.py, line 12".
 
-    Args:
-        error: The exception.
-        known: A file that the caller's message names already; a line in it is left out.
+    A line in the file `known`, which the caller's message names already, is left out.
     """
     for frame in reversed(traceback.extract_tb(error.__traceback__)):
         if is_user_file(frame.filename):

@@ -20,7 +20,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -84,7 +84,6 @@ class RunWarnings:
         self.texts = list(dict.fromkeys([*texts, *self.texts]))[:MAX_WARNINGS]
 
     def redacted(self) -> list[str]:
-        """The texts without secrets."""
         return list(dict.fromkeys(map(redact_message, self.texts)))
 
     def recorded(self) -> dict[str, list[str]]:
@@ -95,9 +94,8 @@ class RunWarnings:
 class SearchWarnings:
     """A context in which this process logs each kind of warning once, however many trials give it.
 
-    Args:
-        relays: Whether to hold the warnings back, for the rank that logs those of all blocks. Any that have not been
-            taken when the context ends are logged here.
+    If it `relays`, it holds the warnings back, for the rank that logs those of all blocks. Any that have not been
+    taken when the context ends are logged here.
     """
 
     def __init__(self, relays: bool = False) -> None:
@@ -200,7 +198,11 @@ def configure_logging(level: str, file: Path | None, rank: int) -> None:
     screen.addFilter(lambda record: _is_on_screen(record, level_number, rank))
     handlers: list[_OwnHandler] = [screen]
     if file is not None:
-        _check_log_file(file)
+        if file.is_file():
+            with file.open("rb") as earlier:
+                first_line = earlier.readline(200)
+            if first_line and not LINE.match(first_line):
+                raise OptionsError(f"--log-file {file} exists and is not a log of nnlo: name another file")
         try:
             handlers.append(_AppendingHandler(file))
         except OSError as error:
@@ -245,52 +247,30 @@ def _choose_level(handlers: Iterable[logging.Handler]) -> int:
     return min(logging.WARNING, *(handler.level for handler in handlers))  # a run keeps its warnings at any level
 
 
-def _check_log_file(path: Path) -> None:
-    """Raises OptionsError if the file exists and is not a log of nnlo, so that nothing is appended to it."""
-    if not path.is_file():
-        return
-    with path.open("rb") as file:
-        first_line = file.readline(200)
-    if first_line and not LINE.match(first_line):
-        raise OptionsError(f"--log-file {path} exists and is not a log of nnlo: name another file")
-
-
 @cache
 def warn_once(text: str) -> None:
     """Log a warning once in this process, however many trainings it runs; each of them keeps it in its history."""
     if text in WARNED_ONCE:
-        _record_warning(text)
+        LOG.log(logging.WARNING, "%s", text, extra={"is_unlogged": True})  # the filters spell it, keep it and drop it
     else:
         WARNED_ONCE.add(text)
         LOG.warning("%s", text)
 
 
-def _record_warning(text: str) -> None:
-    """Add a warning to those of the run, spelled as the log's filters would, without logging it."""
-    LOG.log(logging.WARNING, "%s", text, extra={"is_unlogged": True})
-
-
-@contextmanager
-def log_as_master() -> Iterator[None]:
+def log_as_master() -> AbstractContextManager[None]:
     """Within the body, the log calls rank 0 the master."""
+    return _mark_records("coordinator_role", "master")
 
-    def name_role(record: logging.LogRecord) -> bool:
-        record.coordinator_role = "master"
-        return True
 
-    LOG.addFilter(name_role)
-    try:
-        yield
-    finally:
-        LOG.removeFilter(name_role)
+def log_as_coordinator() -> AbstractContextManager[None]:
+    """Within the body, this rank coordinates trainings as rank 0 otherwise does, so the log calls it no worker."""
+    return _mark_records("has_coordinator", True)
 
 
 @contextmanager
-def log_as_coordinator() -> Iterator[None]:
-    """Within the body, this rank coordinates trainings as rank 0 otherwise does, so the log calls it no worker."""
-
+def _mark_records(name: str, value: object) -> Iterator[None]:
     def mark(record: logging.LogRecord) -> bool:
-        record.has_coordinator = True
+        setattr(record, name, value)
         return True
 
     LOG.addFilter(mark)
@@ -348,15 +328,11 @@ def announce_if_slow(activity: str, rank: int, verbose: bool = False) -> Iterato
         timer.cancel()
 
 
-def _is_from_coordinator(record: logging.LogRecord, rank: int) -> bool:
-    """Whether a record of the process of rank `rank` is the coordinator's. Rank 0 may run workers too."""
-    return rank == 0 and not hasattr(record, "worker")
-
-
 def _is_on_screen(record: logging.LogRecord, level: int, rank: int) -> bool:
     """Whether the process of rank `rank` shows this record on its screen."""
     screen_level: int = getattr(record, "screen", record.levelno)
-    return screen_level >= (level if _is_from_coordinator(record, rank) else max(level, logging.WARNING))
+    is_from_coordinator = rank == 0 and not hasattr(record, "worker")  # rank 0 may run workers too
+    return screen_level >= (level if is_from_coordinator else max(level, logging.WARNING))
 
 
 class _LineFormatter(logging.Formatter):
@@ -381,8 +357,7 @@ class _LineFormatter(logging.Formatter):
 class _OwnHandler(logging.Handler):
     """A handler that `configure_logging` has added. Of nested calls that log to one place, only the innermost writes.
 
-    Attributes:
-        destination: Tells that place from others.
+    Its `destination` tells that place from others.
     """
 
     destination: object

@@ -86,7 +86,6 @@ class Observer(ABC):
         """The backward pass of a loss is about to begin.
 
         Args:
-            loss: The loss.
             samples: Its weight among the workers' losses; None or NaN for the samples of the part.
             is_summed: Whether the workers' losses are added instead.
             is_of_fit: Whether `fit` has computed it, from the outputs and labels of the part.

@@ -122,7 +122,6 @@ def fields_of(section: type[Options]) -> list[dataclasses.Field[Any]]:
 
 
 def default_of(field: dataclasses.Field[Any]) -> Any:
-    """The default value of an option."""
     return field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
 
 
@@ -234,11 +233,7 @@ def expand_user(path: str | Path) -> Path:
 def join_paths(paths: Sequence[Path]) -> Path:
     """Join paths with commas into one value, which can be recorded and typed again.
 
-    Args:
-        paths: The paths. A comma or $ within a name is written as the glob `[,]` or `[$]`.
-
-    Returns:
-        All of them in sorted order: that of a shell depends on the locale.
+    They are sorted, since a shell's order depends on the locale. A comma or $ in a name becomes `[,]` or `[$]`.
     """
     names = sorted(map(str, paths))
     escaped = (re.sub(r"[,$*?\[]", r"[\g<0>]", name) if "," in name or "$" in name else name for name in names)

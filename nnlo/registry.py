@@ -65,6 +65,4 @@ MIN_SIMILARITY = 0.7
 def closest_names(name: str, known: Iterable[str], count: int = 1) -> list[str]:
     """Up to `count` known names that `name` may be a misspelling of, the most similar first; case is ignored."""
     folded = {candidate.casefold(): candidate for candidate in known}
-    return [
-        folded[candidate] for candidate in difflib.get_close_matches(name.casefold(), folded, count, MIN_SIMILARITY)
-    ]
+    return [folded[match] for match in difflib.get_close_matches(name.casefold(), folded, count, MIN_SIMILARITY)]

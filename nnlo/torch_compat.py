@@ -212,7 +212,6 @@ def read_nll_divisor(node: object) -> tuple[Tensor, Tensor]:
 
 
 def has_nll_weights(node: object) -> bool:
-    """Whether such a node has class weights."""
     return saved_argument(node, "weight") is not None
 
 

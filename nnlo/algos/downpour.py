@@ -239,7 +239,6 @@ class Downpour(MeanGradient, ServerAlgorithm):
     # On the master.
 
     def init_master(self, w: Tensor, place: InitContext) -> State:
-        """Return the master's initial state."""
         return {"optimizer": place.build_optimizer(w), "known": {}, **self.accumulators(w)}
 
     def accumulators(self, w: Tensor) -> dict[str, Tensor]:

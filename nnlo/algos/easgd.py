@@ -30,7 +30,6 @@ from nnlo.algos.worker_optimizer import SAME_OPTIMIZER, SGD_RATE, WorkerOptimize
 from nnlo.compress.options import CompressOptions
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.optim import FlatOptimizer
 from nnlo.optim.spec import optimizer_name
 from nnlo.options import option
 from nnlo.tensors.fused import run_fused
@@ -208,14 +207,11 @@ class Easgd(ServerAlgorithm):
         self.meets = self.sends_x
 
     def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
-        alpha = self.options.alpha(place.workers)
-        return {"exchanged": update, "alpha": alpha, "optimizer": self._build_optimizer(x, place)}
-
-    def _build_optimizer(self, x: Tensor, place: InitContext) -> FlatOptimizer | LookAheadSGD:
+        state: State = {"exchanged": update, "alpha": self.options.alpha(place.workers)}
         spec = self.worker_optimizer or self.options.worker_spec
         if momentum := self.options.elastic_momentum:
-            return LookAheadSGD(x, self.rate, momentum, spec.settings.get("weight_decay", 0.0))
-        return place.build_stepper(spec, x)
+            return state | {"optimizer": LookAheadSGD(x, self.rate, momentum, spec.settings.get("weight_decay", 0.0))}
+        return state | {"optimizer": place.build_stepper(spec, x)}
 
     def start(self, x: Tensor, weights: Tensor, state: State) -> None:
         """Continue from `weights` and reset the optimizer: a refused update may have left inf or nan in its state."""

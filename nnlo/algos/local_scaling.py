@@ -193,19 +193,16 @@ def _limit_growth(
         most = _MOST_SGD_GROWTH * SGD_RATE * math.sqrt(max(0.0, 1 - settings.get("momentum", 0))) / rate
     else:
         travel = _LEAST_TRAVEL * min(1.0, _USUAL_RATE / rate)
-        growth = max(growth, travel * (1 - outer_momentum) / _count_worker_steps(options, situation))
+        if situation.rounds is None:
+            worker_steps = situation.epochs * situation.batches / situation.busy_workers
+        elif isinstance(options, LocalOptions) or getattr(options, "synchronous", False):
+            worker_steps = situation.rounds * options.sync_every
+        else:
+            worker_steps = situation.rounds * options.sync_every / situation.busy_workers
+        growth = max(growth, travel * (1 - outer_momentum) / worker_steps)
         most_rate = min(situation.most_adaptive_rate, _MOST_COMPOUND_RATE * (1 - outer_momentum))
         most = min(_MOST_ADAPTIVE_GROWTH, most_rate / rate)
     return _round(max(1.0, min(growth, most)))
-
-
-def _count_worker_steps(options: SyncEveryOptions, situation: Situation) -> float:
-    """The steps that a worker takes in the run."""
-    if situation.rounds is None:
-        return situation.epochs * situation.batches / situation.busy_workers
-    if isinstance(options, LocalOptions) or getattr(options, "synchronous", False):
-        return situation.rounds * options.sync_every
-    return situation.rounds * options.sync_every / situation.busy_workers
 
 
 def _round(value: float) -> float:

@@ -69,7 +69,6 @@ class Situation:
     """What the rules go by.
 
     Attributes:
-        workers: The number of workers.
         batch: The samples in a batch of one of them.
         is_sgd: Whether `--optimizer` is SGD, with or without momentum.
         given: The options of the mode that the user has set.
@@ -113,13 +112,6 @@ class Adaptation:
     options: dict[str, Any] = field(default_factory=dict)
 
 
-def _growth(updates: int, options: SyncEveryOptions, situation: Situation) -> float:
-    """The factor of the rate for steps with the mean of so many gradients."""
-    if situation.is_sgd:
-        return _LINEAR.growth(updates, options, situation)
-    return _ADAPTIVE.growth(updates, options, situation)
-
-
 def scale_gradients(options: SyncEveryOptions, situation: Situation) -> Adaptation:
     """The optimizer steps with the mean gradient of all workers."""
     return Adaptation(_synchronous_growth(situation.workers, options, situation))
@@ -127,7 +119,7 @@ def scale_gradients(options: SyncEveryOptions, situation: Situation) -> Adaptati
 
 def _synchronous_growth(updates: int, options: SyncEveryOptions, situation: Situation) -> float:
     """The factor of the rate if each step waits for so many gradients."""
-    growth = _growth(updates, options, situation)
+    growth = (_LINEAR if situation.is_sgd else _ADAPTIVE).growth(updates, options, situation)
     filled = situation.batches / options.sync_every
     is_one_small_step = FEW_WORKERS < filled <= updates and situation.batches * situation.batch <= _ADAPTIVE.limit
     if situation.is_sgd or not (is_one_small_step and situation.rate > 0):

@@ -78,5 +78,4 @@ class WorkerOptimizerOptions(Options):
 
 
 def finite_state(optimizer: FlatOptimizer) -> bool:
-    """Whether all tensors in an optimizer's state are finite."""
     return all(bool(value.isfinite().all()) for _, _, value in optimizer.state_tensors())

@@ -144,7 +144,6 @@ class RestoredCheckpoint:
         return [text for state in states for text in state.get("warnings", ())]
 
     def has_worker(self, number: int) -> bool:
-        """Whether the checkpoint has the state of worker `number`."""
         return worker_file(number) in self.checkpoint.manifest["files"]
 
     def read_worker(self, number: int) -> WorkerState:

@@ -135,7 +135,6 @@ class CheckpointDraft:
             self._pending_hashes[written.path.name] = self._threads.start(written.compute_sha256, written.nbytes)
 
     def write_tree(self, name: str, tree: Tree) -> None:
-        """Write a whole file."""
         self.open_file(name)
         for piece in SerializedTree(tree):
             self.write(piece)
@@ -601,7 +600,6 @@ class _WrittenFile:
         self._short_digest = hashlib.sha256()
 
     def note(self, data: bytes | memoryview) -> None:
-        """Count `data` as appended."""
         self.nbytes += len(data)
         self._crc = zlib.crc32(data, self._crc)
         if self.nbytes <= SHORT_BYTES:

@@ -83,6 +83,5 @@ class Backoff:
         return seconds
 
     def pause(self) -> None:
-        """Sleep for the next pause."""
         if seconds := self.seconds():
             time.sleep(seconds)

@@ -12,7 +12,12 @@ from torch import Tensor
 
 @dataclass(frozen=True)
 class Host:
-    """A simulated machine: the peer ids of its `ranks`, and the `cores` that they share, which may be a fraction."""
+    """A simulated machine.
+
+    Attributes:
+        ranks: The peer ids of its ranks.
+        cores: How many cores they share; may be a fraction.
+    """
 
     ranks: tuple[int, ...]
     cores: float = 1

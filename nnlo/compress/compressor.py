@@ -35,8 +35,6 @@ class Compressor:
     """Encodes one sender's vectors; `state` holds the residual (None without feedback) and the codec's own state.
 
     Args:
-        codec: the codec.
-        feedback: whether to use error feedback.
         seed: the seed of the sender's random stream.
         tells: keep in `sent`, shape (n,), the last vector as its receivers decode it, which takes another pass. It is
             for a sender whose next vector contains what this vector has left out; `feedback` implies it.

@@ -33,7 +33,6 @@ class LevelSettings(Options):
 
     @property
     def bits(self) -> int:
-        """The number of bits per level."""
         return (2 * self.most + self.zeros - 1).bit_length()
 
 
@@ -91,10 +90,8 @@ class PackedLevels(SliceableCodec[LevelSettings]):
         return len(out)
 
     def _run_fused(self, name: str, levels: Tensor, memory: Tensor) -> bool:
-        bits = self.settings.bits
-        most = self.settings.most
-        zeros = self.settings.zeros
-        return most < 128 and run_fused(name, (levels, memory), bits, most, zeros)
+        settings = self.settings
+        return settings.most < 128 and run_fused(name, (levels, memory), settings.bits, settings.most, settings.zeros)
 
     def _decode_codes(self, codes: Tensor) -> Tensor:
         """Turn codes into the levels that they stand for, in place."""

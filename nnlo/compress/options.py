@@ -37,7 +37,6 @@ class CompressOptions(Options):
 
     @property
     def feedback(self) -> bool:
-        """Whether error feedback is used."""
         spec = self.codec
         return spec is not None and (spec.needs_feedback if self.error_feedback is None else self.error_feedback)
 

@@ -136,7 +136,6 @@ def _planes(n: int, bits: int) -> Iterator[tuple[slice, int, int, slice]]:
 
 
 def _pack_plane(codes: Array, width: int, memory: Array) -> None:
-    """Pack one plane of a block."""
     if width == 1:
         memory[:] = np.packbits(codes.astype(np.bool_, copy=False), bitorder="little")
     elif width in (8, 16):
@@ -151,7 +150,6 @@ def _pack_plane(codes: Array, width: int, memory: Array) -> None:
 
 
 def _unpack_plane(memory: Array, width: int, out: Array) -> None:
-    """Unpack one plane of a block."""
     if width == 1:
         out[:] = np.unpackbits(memory, count=len(out), bitorder="little")
     elif width in (8, 16):

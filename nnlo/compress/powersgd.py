@@ -12,7 +12,7 @@ of the type.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from operator import itemgetter
 
@@ -49,13 +49,14 @@ class Powersgd(Reduction[PowersgdOptions]):
         super().__init__(settings, layout)
         self._matrices = [slot for slot in layout.parameters if _is_matrix(slot)]
         self._dense_slots = [slot for slot in layout.parameters if not _is_matrix(slot)]
-        _check_rank(settings.rank, self._matrices)
-        self._first = torch.zeros(
-            settings.rank * sum(slot.shape[0] for slot in self._matrices)
-            + sum(slot.size for slot in self._dense_slots),
-            dtype=layout.dtype,
-            device="cpu",
-        )
+        dimensions = [(min(slot.shape[0], _count_columns(slot)), slot) for slot in self._matrices]
+        max_rank, narrowest = min(dimensions, key=itemgetter(0), default=(settings.rank, None))
+        if narrowest is not None and settings.rank > max_rank:
+            matrix = f"'{narrowest.name}' of shape {' x '.join(map(str, narrowest.shape))}"
+            raise OptionsError(f"rank {settings.rank} is too large for {matrix}: the largest is rank={max_rank}")
+        self._dense_start = settings.rank * sum(slot.shape[0] for slot in self._matrices)
+        dense_numel = sum(slot.size for slot in self._dense_slots)
+        self._first = torch.zeros(self._dense_start + dense_numel, dtype=layout.dtype, device="cpu")
         self._second_numel = settings.rank * sum(_count_columns(slot) for slot in self._matrices)
         self.nbytes = (len(self._first) + self._second_numel) * layout.dtype.itemsize
 
@@ -122,7 +123,7 @@ class Powersgd(Reduction[PowersgdOptions]):
 
     def _dense_tensors(self, vector: Tensor, first: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
         """Each uncompressed tensor, flattened to shape (n,), and its place in the first sum."""
-        start = self.settings.rank * sum(slot.shape[0] for slot in self._matrices)
+        start = self._dense_start
         for slot in self._dense_slots:
             yield slot.view(vector).view(-1), first[start : start + slot.size].view(-1)
             start += slot.size
@@ -135,17 +136,6 @@ def _is_matrix(slot: TensorSlot) -> bool:
 def _count_columns(slot: TensorSlot) -> int:
     """The number of columns of a tensor seen as a matrix with as many rows as its first dimension."""
     return slot.size // slot.shape[0]
-
-
-def _check_rank(rank: int, matrices: Sequence[TensorSlot]) -> None:
-    """Raises OptionsError if a matrix has a dimension smaller than `rank`."""
-    dimensions = [(min(slot.shape[0], _count_columns(slot)), slot) for slot in matrices]
-    max_rank, slot = min(dimensions, key=itemgetter(0), default=(rank, None))
-    if slot is not None and rank > max_rank:
-        shape = " x ".join(map(str, slot.shape))
-        raise OptionsError(
-            f"rank {rank} is too large for '{slot.name}' of shape {shape}: the largest is rank={max_rank}"
-        )
 
 
 def _orthonormalize(columns: Tensor) -> Tensor:

@@ -89,10 +89,8 @@ def wait_running(wait: Callable[[float | None], bool], seconds: float | None) ->
 class WorkClock:
     """Times a worker's batches, which tells whether the worker is slower than the others.
 
-    Args:
-        clock: Gives the time.
-        shares_cores: Whether the job has more threads than cores here. Time spent waiting for a core then does not
-            count: it depends on the operating system's choices, and another worker uses that core meanwhile.
+    A job `shares_cores` if it has more threads than cores here. Time spent waiting for a core then does not count: it
+    depends on the operating system's choices, and another worker uses that core meanwhile.
     """
 
     def __init__(self, clock: Callable[[], float], shares_cores: bool) -> None:

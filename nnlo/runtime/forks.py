@@ -42,8 +42,7 @@ _is_exit_for_error = False
 class ParentOnly:
     """Marks a resource of a job as this process's alone, until `release`.
 
-    Args:
-        give_up: Called in each forked child, to drop the child's copy of the resource without disturbing the parent.
+    Each forked child calls `give_up`, to drop the child's copy of the resource without disturbing the parent.
     """
 
     def __init__(self, give_up: Callable[[], object] | None = None) -> None:

@@ -106,15 +106,8 @@ def thread_level(settings: Mapping[str, object], has_fabric: bool) -> str:
     The default is "multiple", which nnlo's progress thread needs. On a fabric it is "funneled": at "multiple", Open MPI
     gives up UCX, and with it InfiniBand, where UCX was built without threads.
 
-    Args:
-        settings: what the program has set in `mpi4py.rc`. As in mpi4py, MPI4PY_RC_THREAD_LEVEL takes precedence.
-        has_fabric: whether this host has an RDMA adapter.
-
-    Returns:
-        One of THREAD_LEVELS.
-
-    Raises:
-        MpiFault: if another level is asked for.
+    `settings` are those of `mpi4py.rc`. As in mpi4py, MPI4PY_RC_THREAD_LEVEL takes precedence. Raises MpiFault for a
+    level that is not among THREAD_LEVELS.
     """
     default = "funneled" if has_fabric or not settings.get("threads", True) else "multiple"
     level = str(os.environ.get("MPI4PY_RC_THREAD_LEVEL") or settings.get("thread_level", default)).lower()
@@ -196,7 +189,10 @@ def _suggest_fix(starter: Launcher, library: MpiLibrary) -> str:
         return f"use the MPI library that {starter.name} is for: {_advise_cluster_library()}"
     wheels = installed_wheels()
     fixes = [f"start them with {find_mpirun(library) or f'the mpirun of {library.name}'}"]
-    theirs = _launcher_library(starter)
+    # The MPI library that was installed with the launcher.
+    folders = [path.parents[1] / name for path in find_launcher_processes().values() for name in ("lib", "lib64")]
+    named = (folder / name for folder in folders for name in LIBRARIES.get(starter.family, ()))
+    theirs = next((path for path in named if path.is_file()), None)
     if theirs and starter.family != library.family and not is_mpi4py_linked():
         fixes.append(f"set {_format_choice(theirs)}")
     if len(wheels) > 1:
@@ -241,13 +237,6 @@ def mpirun_family(mpirun: Path) -> str | None:
     except (OSError, subprocess.TimeoutExpired):
         return None
     return next((family for family, word in VERSION_MARKS.items() if word in output.decode(errors="replace")), None)
-
-
-def _launcher_library(starter: Launcher) -> Path | None:
-    """The MPI library that was installed with the launcher of this process; None if it is not found."""
-    folders = [path.parents[1] / name for path in find_launcher_processes().values() for name in ("lib", "lib64")]
-    named = (folder / name for folder in folders for name in LIBRARIES.get(starter.family, ()))
-    return next((path for path in named if path.is_file()), None)
 
 
 def find_launcher_processes() -> dict[int, Path]:

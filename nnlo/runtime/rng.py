@@ -58,12 +58,13 @@ class RngState:
         self.restore()
 
     def restore(self) -> None:
-        """Give the generators these states again."""
-        global _own_numpy_seed
+        global _own_numpy_seed, _later_seed
         for generator, state in self._torch:
             generator.set_state(state)
-        if not self._has_devices:
-            self._restore_later_devices()
+        if not self._has_devices:  # a device that had not started gets the seed that `torch.manual_seed` has left
+            if (_later_seed != self._later_seed or len(global_generators()) > 1) and (kind := accelerator_type()):
+                torch.get_device_module(kind).manual_seed_all(torch.initial_seed())
+            _later_seed = self._later_seed
         numpy = self._numpy
         if numpy["bit_generator"] == "MT19937":  # NumPy reads the key word by word, which is slow with its own arrays
             key = array("I", numpy["state"]["key"].tobytes())
@@ -71,13 +72,6 @@ class RngState:
         np.random.set_state(numpy)
         _own_numpy_seed = self._own_numpy_seed
         random.setstate(self._python)
-
-    def _restore_later_devices(self) -> None:
-        """A device that had not started has no saved state. It gets the seed that `torch.manual_seed` has left."""
-        global _later_seed
-        if (_later_seed != self._later_seed or len(global_generators()) > 1) and (kind := accelerator_type()):
-            torch.get_device_module(kind).manual_seed_all(torch.initial_seed())
-        _later_seed = self._later_seed
 
     @classmethod
     def seed(cls, seed: int, *, later_devices: bool = False, as_stored: bool = False) -> None:

@@ -200,9 +200,7 @@ def describe_ending(error: BaseException) -> dict[str, Any]:
 
 def choose_failure_code(error: BaseException) -> int:
     """The exit code of a job that this exception aborts: the code that the script has given to `sys.exit`, or 1."""
-    if isinstance(error, SystemExit):
-        return exit_code_of(error.code) or 1
-    return 1
+    return (exit_code_of(error.code) or 1) if isinstance(error, SystemExit) else 1
 
 
 def _find_cause(error: BaseException) -> Cause:

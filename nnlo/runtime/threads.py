@@ -83,19 +83,12 @@ def count_quota_cores() -> float:
         for line in _OWN_CGROUPS.read_text().splitlines():
             _, controllers, name = line.split(":", 2)
             group = Path(name.lstrip("/"))
-            for root in _find_cpu_hierarchies(controllers):
+            roots = [] if controllers else [_CGROUPS]  # version 2 lists no controllers
+            if "cpu" in controllers.split(","):  # "cpuacct,cpu" may have the folder "cpu,cpuacct", as on RHEL 7
+                roots = [folder for folder in _CGROUPS.glob("*") if "cpu" in folder.name.split(",")]
+            for root in roots:
                 quotas += [_read_quota(root / each) for each in (group, *group.parents)]
     return min(quotas)
-
-
-def _find_cpu_hierarchies(controllers: str) -> list[Path]:
-    """The folders in which cgroups with these controllers can have a quota. Version 2 lists no controllers."""
-    if not controllers:
-        return [_CGROUPS]
-    if "cpu" not in controllers.split(","):
-        return []
-    # The kernel may list "cpuacct,cpu" where the folder is "cpu,cpuacct", as on RHEL 7.
-    return [folder for folder in _CGROUPS.glob("*") if "cpu" in folder.name.split(",")]
 
 
 def _read_quota(group: Path) -> float:

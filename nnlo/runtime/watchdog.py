@@ -113,7 +113,6 @@ class Watchdog:
         self._thread = threading.Thread(target=self._monitor, name="watchdog", daemon=True)
 
     def start(self) -> None:
-        """Start the thread that checks the time."""
         if self.seconds:
             self._outer = Watchdog.current
             Watchdog.current = self
@@ -124,7 +123,6 @@ class Watchdog:
             self._thread.start()
 
     def stop(self) -> None:
-        """End the thread that checks the time."""
         is_running = self._thread.is_alive()
         self._stopped.set()
         if is_running:

@@ -75,7 +75,6 @@ class Attempt:
             (folder / HEARTBEATS_FOLDER / job).mkdir(parents=True)
         environment = {"SLURM_KILL_BAD_EXIT": "1", **os.environ, **dict.fromkeys(ATTEMPT_VARIABLES, self._mark)}
         if is_restart and slurm.is_in_allocation():
-            # Slurm holds the cores of the old step until it gives a failed node up.
             environment.setdefault("SLURM_OVERLAP", "1")
         follow_parent = None
         if sys.platform == "linux":  # so that the job ends if the supervisor is killed
@@ -139,17 +138,14 @@ class Attempt:
         if self._earlier_steps is None or running_time() - self._steps_checked < _STEP_CHECK_SECONDS:
             return False
         self._steps_checked = running_time()
-        steps = slurm.list_steps() if self._runs_srun() else None
+        names = []
+        for process in self._find_processes():
+            with suppress(psutil.Error):
+                names.append(process.name())
+        steps = slurm.list_steps() if "srun" in names else None
         if steps is None or steps - self._earlier_steps:
             self._last_without_wait = running_time()
         return running_time() - self._last_without_wait >= STEP_SECONDS
-
-    def _runs_srun(self) -> bool:
-        for process in self._find_processes():
-            with suppress(psutil.Error):
-                if process.name() == "srun":
-                    return True
-        return False
 
     def read_host_heartbeats(self) -> None:
         """Note on which hosts ranks are alive; `stands_still` needs calls of this throughout its timeout."""

@@ -51,7 +51,9 @@ class HostPinger:
         while not self._stopped.is_set():
             began = time.monotonic()
             if not self._addresses or self.is_silent:  # a host may come back with another address
-                self._resolve()
+                with suppress(OSError, UnicodeError):  # the known addresses stay if the name server fails
+                    found = socket.getaddrinfo(self._name, _DISCARD_PORT, type=socket.SOCK_STREAM)
+                    self._addresses = [str(address[0]) for *_, address in found]
             answering = next(filter(_ping, self._addresses), None)
             if answering is None:
                 self._failures += 1
@@ -61,12 +63,6 @@ class HostPinger:
                 self._failures = 0
                 self._answered = began
             self._stopped.wait(began + _PING_SECONDS - time.monotonic())
-
-    def _resolve(self) -> None:
-        """Look up the host's addresses; the known ones stay if the name server fails."""
-        with suppress(OSError, UnicodeError):
-            found = socket.getaddrinfo(self._name, _DISCARD_PORT, type=socket.SOCK_STREAM)
-            self._addresses = [str(address[0]) for *_, address in found]
 
     def stop(self) -> None:
         self._stopped.set()
@@ -133,9 +129,7 @@ class HostProbes:
         commands = {name: self._start(login, cleanup) for name in self._pingers if (login := self.login_of(name))}
         for pinger in self._pingers.values():  # meanwhile, a silent host may come back
             pinger.wait_for_verdict(began)
-        faults = {}
-        for name, command in commands.items():
-            faults[name] = _wait_for_command(command, self._pingers[name], deadline)
+        faults = {name: _wait_for_command(command, self._pingers[name], deadline) for name, command in commands.items()}
         self._has_ssh_worked |= None in faults.values()
         self.complaints = {}
         for name, pinger in self._pingers.items():

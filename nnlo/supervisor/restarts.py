@@ -353,13 +353,8 @@ class Supervisor:
             return Ending(Cause.USAGE, f"another job has taken over {self._folder}", OptionsError.exit_code)
         if state != "running" and (self._signal is not None or code == Preempted.exit_code):
             return _preempted_outside_training(status)
-        if (
-            (has_begun(status) and state not in COMPLETE)
-            or code is None
-            or code < 0
-            or code > 128
-            or code in _KILL_CODES
-        ):
+        is_unfinished = has_begun(status) and state not in COMPLETE
+        if is_unfinished or code is None or not 0 <= code <= 128 or code in _KILL_CODES:
             return Ending(Cause.LOST, f"a process has died, and the launcher's exit code is {code}")
         if code != 0 and state == "starting" and not status.get("has_started"):
             return Ending(NOT_LAUNCHED, f"the command has ended with exit code {code} before a rank reported", code)

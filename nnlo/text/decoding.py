@@ -21,7 +21,6 @@ class TextError(OptionsError):
     """A file cannot be read or parsed. The message does not name the file: callers add it, with their flag.
 
     Args:
-        problem: What is wrong.
         fix: What to do; empty if the remedy is to give a file of the right kind, which only the caller can describe.
         line: Where it is wrong, starting at 1; None if that is not known.
         column: The column in that line, likewise.
@@ -42,12 +41,7 @@ class TextError(OptionsError):
 def read_text(path: str | Path, max_bytes: int) -> str:
     """Read a text file in UTF-8, with or without a byte-order mark.
 
-    Args:
-        path: The file, or a pipe.
-        max_bytes: The size limit.
-
-    Returns:
-        The text without byte-order marks, with a line feed for every kind of line ending.
+    `path` may be a pipe. The text has no byte-order marks, and a line feed for every kind of line ending.
 
     Raises:
         TextError: If the file cannot be read, is too large or is not text in UTF-8.
@@ -78,14 +72,7 @@ def read_text(path: str | Path, max_bytes: int) -> str:
 def expand_path(path: str) -> str:
     """Replace `~`, `$NAME` and `${NAME}` as a shell does, unless a file has exactly this name.
 
-    Args:
-        path: A path or glob as it was typed.
-
-    Returns:
-        The expanded path.
-
-    Raises:
-        OptionsError: If a variable is unset or empty, and is not part of the name of an existing folder.
+    Raises OptionsError if a variable is unset or empty, and is not part of the name of an existing folder.
     """
     if "\0" in path:
         raise OptionsError(f"{path!r} is not a path: remove the null character")

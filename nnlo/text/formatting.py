@@ -45,19 +45,11 @@ def format_rate(value: float) -> str:
 
 def format_rate_short(rate: float) -> str:
     """A number per second, with a fixed width: 21.4k/s."""
-    if rate >= 1e6:
-        factor, prefix = (1e6, "M")
-    elif rate >= 1e3:
-        factor, prefix = (1e3, "k")
-    else:
-        factor, prefix = (1.0, "")
-    scaled = rate / factor
     if math.isnan(rate):
-        text = "?"
-    elif scaled >= 100:
-        text = f"{scaled:.0f}{prefix}"
-    else:
-        text = f"{scaled:.1f}{prefix}"
+        return "    ?/s"
+    factor, prefix = next((unit for unit in ((1e6, "M"), (1e3, "k")) if rate >= unit[0]), (1.0, ""))
+    scaled = rate / factor
+    text = f"{scaled:.0f}{prefix}" if scaled >= 100 else f"{scaled:.1f}{prefix}"
     return f"{text:>5}/s"
 
 

@@ -95,10 +95,7 @@ def _map_leaves(change: Callable[[Any, str], Any], change_key: Callable[[Any, st
 def redact(value: Any, name: str = "", mark: Callable[[str, str], str] = _mark_with_digest) -> Any:
     """A copy of a value, which may be nested, with a mark in the place of each secret. Marks stay as they are.
 
-    Args:
-        value: What is to be stored or shown.
-        name: The name of its option or parameter.
-        mark: Makes the mark from the name and the text of a secret.
+    `name` is that of its option or parameter. `mark` makes the mark from the name and the text of a secret.
     """
     variables = _list_environment_secrets()
 

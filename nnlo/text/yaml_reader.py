@@ -48,11 +48,7 @@ class Unquoted(str):
 
 
 def read_yaml(path: Path, texts: re.Pattern[str] | None = None) -> tuple[Any, dict[KeyPath, int]]:
-    """Read a YAML or JSON file.
-
-    Args:
-        path: The file.
-        texts: Words that are texts even without quotes.
+    """Read a YAML or JSON file. Words that match `texts` are texts even without quotes.
 
     Returns:
         The content as dictionaries, lists, `str` and `Unquoted` (None for an empty file), and the line of each entry.
@@ -201,7 +197,6 @@ def convert_option(name: str, value: Any, hint: Any, several: bool = False) -> A
     Args:
         name: The option, for messages.
         value: A word of the command line, a part of what `read_yaml` returns, or a Python value.
-        hint: The declared type.
         several: Whether the option takes a list of paths.
 
     Returns:
@@ -227,14 +222,11 @@ def convert_option(name: str, value: Any, hint: Any, several: bool = False) -> A
             return [parse_value(name, str(item), str) for item in value]
     try:
         if kind is dict and isinstance(value, dict):
-            value = unique_dict([(_keyword(key), item) for key, item in value.items()])
+            keywords = [key.replace("-", "_") if isinstance(key, Unquoted) else key for key in value]
+            value = unique_dict(list(zip(keywords, value.values(), strict=True)))
         return convert_untyped(value)
     except OptionsError as error:
         raise OptionsError(f"{flag_of(name)}: {error}") from None
-
-
-def _keyword(key: Any) -> Any:
-    return key.replace("-", "_") if isinstance(key, Unquoted) else key
 
 
 def convert_untyped(value: Any) -> Any:
@@ -242,14 +234,7 @@ def convert_untyped(value: Any) -> Any:
 
     YAML's own words for None, booleans and infinity keep their meaning, because the text "no" would count as true.
 
-    Args:
-        value: A part of what `read_yaml` returns; anything else is unchanged.
-
-    Returns:
-        The same structure of plain Python values.
-
-    Raises:
-        OptionsError: If two keys of a mapping mean the same, or a number is too large.
+    Raises OptionsError if two keys of a mapping mean the same, or a number is too large.
     """
     if type(value) is dict:
         return unique_dict([(_convert_key(key), convert_untyped(item)) for key, item in value.items()])
@@ -290,12 +275,5 @@ _QuotingDumper.add_representer(str, _QuotingDumper.represent_text)
 
 
 def format_yaml(content: Mapping[str, Any]) -> str:
-    """Write plain values as YAML that is read back to the same values.
-
-    Args:
-        content: Dictionaries, lists, texts, numbers, booleans and None.
-
-    Returns:
-        The text of the file, which begins with the line `---`.
-    """
+    """Write plain values as YAML that is read back to the same values. The text begins with the line `---`."""
     return yaml.dump(content, Dumper=_QuotingDumper, sort_keys=False, explicit_start=True)

@@ -49,7 +49,6 @@ class Blocks:
         """Divide `ranks` into a dispatcher and blocks.
 
         Args:
-            ranks: The number of all ranks.
             size: The ranks of a block. None gives pairs if they fit, and otherwise single ranks.
             split_batches: Whether trials split their batches, so that blocks may be unequal; None if the search has no
                 such option.

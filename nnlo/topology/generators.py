@@ -51,15 +51,23 @@ def named_mixings(name: str, nodes: int, path: Path | None) -> tuple[Mixing, ...
 
 
 def random_mixings(nodes: int, count: int, probability: float, attempts: int, seed: int) -> tuple[Mixing, ...]:
-    """The mixing weights of `count` connected random graphs, which take turns.
+    """The mixing weights of `count` connected Erdos-Renyi graphs, which take turns.
 
-    Raises:
-        OptionsError: if a graph is still not connected after `attempts` further draws.
+    Raises OptionsError if a graph is still not connected after `attempts` further draws.
     """
-    seeds = _attempt_seeds(seed)
-    return tuple(
-        metropolis(_draw_connected(nodes, probability, attempts, seeds)) for _ in range(count if nodes > 1 else 1)
-    )
+    # Apart from the first, no attempt has the seed of an attempt for another `seed`.
+    later = (int(np.random.SeedSequence([seed, attempt]).generate_state(1)[0]) for attempt in itertools.count(1))
+    graphs = (nx.gnp_random_graph(nodes, probability, seed=own) for own in itertools.chain([seed], later))
+    mixings = []
+    for _ in range(count if nodes > 1 else 1):
+        graph = next(filter(nx.is_connected, itertools.islice(graphs, 1 + attempts)), None)
+        if graph is None:
+            raise OptionsError(
+                f"--graph random: none of {1 + attempts} graphs of {nodes} nodes was connected: "
+                f"raise --graph-p (now {probability:g}) or --graph-attempts"
+            )
+        mixings.append(metropolis(graph))
+    return tuple(mixings)
 
 
 def _wheel(nodes: int) -> nx.Graph:
@@ -91,27 +99,7 @@ def _rectangle_sides(nodes: int, min_side: int) -> tuple[int, int] | None:
 
 
 def _powers_of_two(nodes: int) -> Iterator[int]:
-    """The powers of 2 below `nodes`."""
     return (1 << power for power in range((nodes - 1).bit_length()))
-
-
-def _attempt_seeds(seed: int) -> Iterator[int]:
-    """The seeds of successive attempts; apart from the first, none is that of another `seed`."""
-    yield seed
-    for attempt in itertools.count(1):
-        yield int(np.random.SeedSequence([seed, attempt]).generate_state(1)[0])
-
-
-def _draw_connected(nodes: int, probability: float, attempts: int, seeds: Iterator[int]) -> nx.Graph:
-    """An Erdos-Renyi graph, drawn again until it is connected. Raises OptionsError after too many attempts."""
-    for seed in itertools.islice(seeds, 1 + attempts):
-        graph = nx.gnp_random_graph(nodes, probability, seed=seed)
-        if nx.is_connected(graph):
-            return graph
-    raise OptionsError(
-        f"--graph random: none of {1 + attempts} graphs of {nodes} nodes was connected: "
-        f"raise --graph-p (now {probability:g}) or --graph-attempts"
-    )
 
 
 def _read_graph(nodes: int, path: Path) -> nx.Graph:

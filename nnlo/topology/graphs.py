@@ -95,9 +95,8 @@ class GraphOptions(Options):
         """Its name, with the settings that make it another graph."""
         settings = {"p": self.graph_p, "seed": self.graph_seed, "count": self.graph_count}
         words = [f"{name}={value:g}" for name, value in settings.items() if value is not None]
-        if self.graph_file:
-            return " ".join([self.graph_name, self.graph_file.stem, *words])
-        return " ".join([self.graph_name, *words])
+        file = [self.graph_file.stem] if self.graph_file else []
+        return " ".join([self.graph_name, *file, *words])
 
     def mixings(self, nodes: int) -> tuple[Mixing, ...]:
         """The mixing weights of successive rounds; after the last, they start again from the first.

@@ -173,7 +173,6 @@ def _assign_sharded_roles(size: int, masters: int, processes: int, servers: int)
 
 
 def _team_nodes(lead: int, processes: int, parent: int, worker: int) -> list[Node]:
-    """The nodes of one worker's ranks."""
     team = tuple(range(lead, lead + processes))
     members = [Node(rank, Role.MEMBER, lead, (), worker, team) for rank in team[1:]]
     return [Node(lead, Role.WORKER, parent, team[1:], worker, team), *members]

@@ -83,7 +83,6 @@ class MpiChannel(Channel):
         self._max_persistent = 0 if transport.is_fault_tolerant else MAX_PERSISTENT_BYTES
 
     def _list_parts_to_receive(self) -> list[memoryview]:
-        """Where the parts of a message arrive."""
         return self._cut(self._received)
 
     def _cut(self, memory: memoryview) -> list[memoryview]:
@@ -174,7 +173,6 @@ class MpiChannel(Channel):
                 request.Wait()
 
     def free(self) -> None:
-        """Free the requests of MPI."""
         for request in self._receives:
             request.Free()
         self._free_send()

@@ -57,7 +57,6 @@ _EXIT_POLL_SECONDS = 0.01
 
 @cache
 def loaded_library() -> MpiLibrary:
-    """The MPI library that mpi4py has loaded."""
     return MpiLibrary.loaded(MPI.Get_library_version())
 
 

@@ -89,7 +89,6 @@ class MpiCollective(MpiRequest):
 
     @property
     def lost(self) -> frozenset[int]:
-        """The ranks of this collective that are lost."""
         return self._peers & self._liveness.lost
 
     @property

@@ -74,7 +74,6 @@ class RingCollectives:
         self._local_group: SharedGroup | None = None
 
     def all_reduce(self, memory: Tensor) -> Waitable:
-        """See `CollectiveTransport`."""
         pieces = memory.view(-1).tensor_split(math.ceil(memory.nbytes / (len(self.hosts) * MAX_SEGMENT_BYTES)))
         add_up = self._sum_over_hosts if len(self._local_peers) == 1 else self._sum_over_ranks
         result = self.pipeline.add([partial(add_up, piece) for piece in pieces])
@@ -88,7 +87,6 @@ class RingCollectives:
         return self.pipeline.add([partial(_pass_round, self._ranks, place, segments) for segments in pieces])
 
     def all_to_all(self, outgoing: Tensor, incoming: Tensor) -> Waitable:
-        """See `CollectiveTransport`."""
         pieces = zip(_split_columns(outgoing), _split_columns(incoming), strict=True)
         return self.pipeline.add([partial(_exchange_pairwise, self._rank, *piece) for piece in pieces])
 
@@ -184,7 +182,6 @@ class Pipeline:
         self._destinations: set[int] = set()
 
     def add(self, pieces: Sequence[Piece]) -> Waitable:
-        """Start a collective that consists of these pieces."""
         for piece in pieces:
             tag = tags.FIRST_PIECE + self._added % OPEN_PIECES
             self._waiting.append(_Lane(piece(partial(self._send_and_receive, tag))))

@@ -116,7 +116,6 @@ class SharedChannel(Channel):
         self.is_lost = True
 
     def peer_counter(self, counter: int) -> int:
-        """The value of a counter of the other end."""
         return self._peer_counters[counter]
 
     # Receiving.

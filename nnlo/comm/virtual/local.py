@@ -152,5 +152,4 @@ class LocalTransport(VirtualTransport):
 
 
 def has_virtual_clock(world: World) -> bool:
-    """Whether time is simulated in that world."""
     return isinstance(world, VirtualWorld) and not isinstance(world, LocalWorld)

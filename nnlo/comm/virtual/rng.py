@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import cached_property
 from typing import Any
 
 import numpy as np
-import torch
 from numpy.random import MT19937, mtrand
 
 from nnlo.runtime.rng import RngState
-from nnlo.runtime.scoped import keep_torch_threads
 
 #: The state of numpy's Mersenne twister in C: so many 32-bit words, and then the position in them.
 KEY_WORDS = 624
@@ -69,11 +65,3 @@ class SharedRandomState(RandomStates):
 
     def switch_to(self, rank: int) -> None:
         pass
-
-
-@contextmanager
-def one_torch_thread() -> Iterator[None]:
-    """A context in which torch computes with one thread."""
-    with keep_torch_threads():
-        torch.set_num_threads(1)
-        yield

@@ -141,7 +141,6 @@ class Scheduler:
         self._reset()
 
     def _reset(self) -> None:
-        """Reset everything for a new run."""
         self.time = 0.0
         self._events: list[tuple[float, int, Action]] = []
         self._order = itertools.count()
@@ -166,7 +165,6 @@ class Scheduler:
         return self.time
 
     def at(self, time: float, action: Action) -> None:
-        """Schedule `action` for that time."""
         heapq.heappush(self._events, (time, next(self._order), action))
 
     def _next_event(self) -> Action | None:
@@ -179,7 +177,6 @@ class Scheduler:
     # Running.
 
     def use_random_states(self, process: VirtualProcess) -> None:
-        """Make the global random states those of this rank."""
         self._random.switch_to(process.id)
 
     def _resume(self, process: VirtualProcess, value: Any, error: Exception | None = None) -> None:
@@ -264,7 +261,7 @@ class Scheduler:
             return
         parts = [group.contributions[peer] for peer in present]
         group.contributions = {}
-        group.rounds = group.rounds + 1
+        group.rounds += 1
         for peer in present:
             self.at(self.now() + self.costs.latency, partial(self._resume, self.processes[peer], parts))
 

@@ -6,17 +6,20 @@ by `Costs`. Each `Fault` strikes a chosen rank at a chosen step.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
+import torch
+
 from nnlo.comm.base import Main, Transport, World
 from nnlo.comm.costs import Costs, Fault, Host
-from nnlo.comm.virtual.rng import RandomStates, one_torch_thread
+from nnlo.comm.virtual.rng import RandomStates
 from nnlo.comm.virtual.scheduler import Scheduler, VirtualGroup, VirtualProcess
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.errors import ProtocolError
+from nnlo.runtime.scoped import keep_torch_threads
 
 T = TypeVar("T")
 
@@ -77,9 +80,12 @@ class VirtualWorld(Scheduler, World):
         """Separate random states for the ranks."""
         return RandomStates()
 
-    def _resources(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def _resources(self) -> Iterator[None]:
         """Limit torch to one thread while the ranks run: the last bits of results depend on the number of threads."""
-        return one_torch_thread()
+        with keep_torch_threads():
+            torch.set_num_threads(1)
+            yield
 
     def abandon(self, reason: str) -> None:
         """Does nothing: all ranks are in this process, so none is left waiting."""
