@@ -6,7 +6,6 @@ The kernel frees them when the last process that maps them has ended, however it
 from __future__ import annotations
 
 import ctypes
-import itertools
 import mmap
 import os
 import weakref
@@ -58,7 +57,7 @@ class Segments:
     """Allocates this rank's shared memory. A segment is reused once no tensor refers to its memory any more."""
 
     def __init__(self) -> None:
-        self._numbers = itertools.count(1)
+        self._count = 0
         self._free: dict[int, deque[Segment]] = {}
         self._by_address: dict[int, Segment] = {}
 
@@ -67,12 +66,16 @@ class Segments:
         whole = -(-nbytes // PAGE) * PAGE
         free = self._free.setdefault(whole, deque())
         is_used = bool(free)  # the pages of a new segment are zero, and take no memory until they are touched
-        segment = free.popleft() if is_used else Segment(next(self._numbers), whole)
+        segment = free.popleft() if is_used else self._create(whole)
         view = memoryview(segment.map)
         weakref.finalize(view, free.append, segment).atexit = False
         memory = torch.frombuffer(view, dtype=torch.uint8)
         self._by_address[memory.data_ptr()] = segment
         return memory[:nbytes].zero_() if is_used else memory[:nbytes]
+
+    def _create(self, nbytes: int) -> Segment:
+        self._count += 1
+        return Segment(self._count, nbytes)
 
     def find(self, memory: Tensor) -> tuple[Segment, int] | None:
         """The segment that `memory` lies in, and its offset there in bytes; None for other memory."""
