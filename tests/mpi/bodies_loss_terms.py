@@ -12,6 +12,7 @@ from tests.support.loops import Alone, running
 from tests.support.loss_terms import (
     ALONE,
     BATCH,
+    CLASS_WEIGHTS,
     COUNTED,
     NONLINEAR,
     OVER_ALL_SAMPLES,
@@ -60,6 +61,28 @@ def body_a_mean_over_all_samples_stays_one_with_gaps_and_single_samples(comm, si
     lists = {name: ALONE[name] for name in ("a term for each sample", "a stack of each sample's mean")}
     for name, criterion in (OVER_ALL_SAMPLES | lists).items():
         assert_loop_as_plain(comm, criterion, name, size=size)
+
+
+def body_as_many_heads_as_a_part_has_samples_count_by_their_divisors(comm):
+    def average_heads(v):
+        outputs = [v.output, v.output.flip(1), v.output[:, [1, 2, 0]]]
+        return [F.cross_entropy(output, v.classes, CLASS_WEIGHTS) for output in outputs]
+
+    assert_loop_as_plain(comm, lambda v: sum(average_heads(v)) / 3, "sum", size=9)
+    assert_loop_as_plain(comm, lambda v: torch.stack(average_heads(v)).mean(), "stack", size=9)
+
+
+def body_samples_with_as_many_rows_as_a_part_has_samples_stay_samples(comm):
+    def average_samples(v, outputs):
+        labels = v.x[:, :3].argsort(1).clamp(max=v.classes[:, None])
+        pairs = zip(outputs, labels, strict=True)
+        return sum(F.cross_entropy(output, own, CLASS_WEIGHTS) for output, own in pairs) / len(v.x)
+
+    def make_tokens(v):
+        return v.output[:, None] * v.x[:, :3, None]
+
+    assert_loop_as_plain(comm, lambda v: average_samples(v, make_tokens(v)), "rows", size=9)
+    assert_loop_as_plain(comm, lambda v: average_samples(v, make_tokens(v).flatten(0, 1).split(3)), "split", size=9)
 
 
 def body_random_sums_in_a_loop(comm):

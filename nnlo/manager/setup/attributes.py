@@ -4,8 +4,9 @@ A model whose probe has changed no attribute costs no further pass. Otherwise, a
 
 - No later pass reads the tensor, as with an activation that is kept for a plot. Each rank keeps its own.
 - Other samples leave the same values, so it is a cache. Each rank fills its own.
-- Its shape follows the batch, as that of a recurrent layer's last state, or it is a number that goes on changing.
-  It belongs to the samples that a worker has computed, and is followed only if one worker computes all of them.
+- Its shape follows the batch, as that of a recurrent layer's last state, or it is a number that goes on changing,
+  such as a sum of the losses. It belongs to the samples that a worker has computed, and is followed only if one worker
+  computes all of them.
 - Any other tensor is state. A mean over the workers could be wrong for it, so the comparison of a batch with its parts
   requires that each part leaves the values that the batch leaves.
 
@@ -102,12 +103,14 @@ def sort_attributes(state: SavedState, run_pass: RunPass, batch: Batch) -> Attri
         # A list that grows in each pass is a log, such as one of losses.
         changed -= {path for path, length in second.lengths.items() if length > first.lengths.get(path, length)}
         read = in_training.read & changed
-        later = _copy_values(second, read)
+        later = _copy_values(second, changed)
         if unread := (changed - read) & second.tensors.keys():
             recorder = ReadRecorder({path: second.tensors[path] for path in unread})
             with suppress(Exception), recorder, eval_mode(module):  # the step may be meant only for training
                 run_pass(batch, True)
-            read |= recorder.read
+            # Without gradients, a loss that is computed from a number looks like an update of that number.
+            read |= recorder.read | (recorder.meters - AttributeSnapshot(module).find_changed_tensors(second))
+        later = {path: tensors for path, tensors in later.items() if path in read}
 
     other = _try_batch(state, run_pass, _make_other_batch(batch, added_rows=0), read)
     kept = {path for found in (later, other) for path in found if not _are_equal(found[path], values[path])}
@@ -122,7 +125,9 @@ def sort_attributes(state: SavedState, run_pass: RunPass, batch: Batch) -> Attri
     flags -= _select_beside(flags, read - kept)
     # A count may also decide when a tensor that has been constant so far begins to change.
     numbers = _select_beside(counts | flags, learnt) | _select_beside(counts, start.tensors.keys() - touched)
-    return AttributeFacts(learnt | numbers, by_sample | counts | _select_beside(flags, by_sample), touched)
+    meters = (in_training.meters & changed) - read
+    numbers |= _select_beside(meters, learnt)
+    return AttributeFacts(learnt | numbers, by_sample | counts | meters | _select_beside(flags, by_sample), touched)
 
 
 def follow_state(module: nn.Module, facts: AttributeFacts, is_one_worker: bool) -> None:

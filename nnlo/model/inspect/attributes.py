@@ -17,6 +17,8 @@ from nnlo.torch_compat import MODULE_INTERNALS
 
 _TOTAL_WRITES = ("copy_", "zero_", "fill_", "normal_", "uniform_", "bernoulli_", "random_")
 _READS_AS_NUMBERS = ("item", "tolist", "numpy", "equal", "allclose", "__bool__", "__float__", "__int__", "__index__")
+#: What a step does to a meter, such as a running sum of its losses.
+_ARITHMETIC = ("add", "sub", "mul", "div", "truediv")
 #: These look only at the shape, the type and the device.
 _LOOKALIKES = ("new_zeros", "new_ones", "new_empty", "new_full", "zeros_like", "ones_like", "empty_like")
 
@@ -49,11 +51,13 @@ class ReadRecorder(TorchFunctionMode):
     """Notes which tensors a pass depends on: it computes with their values, or overwrites only a part of them.
 
     The `tensors` to watch are given by the paths of their attributes, and `read` gets the paths with such a tensor.
+    Arithmetic on single numbers reads nothing until its result is read, and `meters` gets the paths that take part.
     """
 
     def __init__(self, tensors: Mapping[str, Sequence[Tensor]]) -> None:
         super().__init__()
         self.read: set[str] = set()
+        self.meters: set[str] = set()
         self._watched: dict[int, list[tuple[str, Tensor]]] = {}
         for path, own in tensors.items():
             for tensor in own:
@@ -75,13 +79,24 @@ class ReadRecorder(TorchFunctionMode):
         if name in _LOOKALIKES or not (outputs or is_in_place or name in _READS_AS_NUMBERS):
             return result
         inputs = [*args[is_total_write:], *(value for key, value in kwargs.items() if key != "out")]
-        for address in {_find_storage(tensor) for value in inputs for tensor in list_plain_tensors(value)}:
-            if is_in_place or address not in outputs:  # to take a view reads nothing yet
-                self.read.update(path for path, _ in self._watched.get(address, ()))
+        addresses = {_find_storage(tensor) for value in inputs for tensor in list_plain_tensors(value)}
+        if not is_in_place:  # to take a view reads nothing yet
+            addresses -= outputs
+        watched = {path: tensor for address in addresses for path, tensor in self._watched.get(address, ())}
+        if _is_meter_update(name, result) and all(tensor.numel() == 1 for tensor in watched.values()):
+            self.meters.update(watched)
+            self._watched.setdefault(_find_storage(result), []).extend((path, result) for path in watched)
+        else:
+            self.read.update(watched)
         if isinstance(target, Tensor):
             overwritten = self._watched.pop(_find_storage(target), ())
             self.read.update(path for path, tensor in overwritten if target.numel() < tensor.numel())
         return result
+
+
+def _is_meter_update(name: str, result: Any) -> bool:
+    is_number = type(result) is Tensor and result.numel() == 1 and not result.requires_grad
+    return is_number and name.strip("_").lstrip("ir") in _ARITHMETIC
 
 
 def _find_storage(tensor: Tensor) -> int:

@@ -43,6 +43,58 @@ class Recurrent(nn.Module):
         return x
 
 
+class Meters(nn.Module):
+    """Keeps numbers for a log, which no output depends on."""
+
+    total = smoothed = 0.0
+
+    def forward(self, x):
+        self.total += x.detach().sum()
+        self.smoothed = 0.9 * self.smoothed + 0.1 * x.detach().mean()
+        return x
+
+
+class Annealed(nn.Module):
+    """Overwrites its scale in each training pass, and reads the last one in validation."""
+
+    passes = 0
+
+    def __init__(self):
+        super().__init__()
+        self.scale = torch.ones((), dtype=torch.float64)
+
+    def forward(self, x):
+        if self.training:
+            self.passes += 1
+            self.scale = x.new_tensor(1 + self.passes / 10)
+        return x * self.scale
+
+
+class ScaledInValidation(nn.CrossEntropyLoss):
+    """Divides the validation's loss by a number that the training only adds to."""
+
+    def __init__(self):
+        super().__init__()
+        self.total = torch.ones((), dtype=torch.float64)
+
+    def forward(self, output, labels):
+        loss = super().forward(output, labels)
+        if not self.training:
+            return loss / self.total
+        self.total += loss.detach()
+        return loss
+
+
+def test_a_tensor_that_each_pass_overwrites_reaches_the_validation_from_divided_batches():
+    found = fit(Annealed, comm=world(3))
+    assert_plain(found, train_plainly(Annealed))
+    assert not is_whole(found[2])
+
+
+def test_a_sum_that_only_the_loss_of_validation_reads_is_state():
+    assert_plain(fit(make_loss=ScaledInValidation, comm=world(3)), train_plainly(make_loss=ScaledInValidation))
+
+
 @pytest.mark.parametrize("ranks", [3, 1, 2])
 @pytest.mark.parametrize("layer", [*LAYERS, Mean])
 def test_training_and_validation_equal_a_plain_loop(layer, ranks):
@@ -51,7 +103,7 @@ def test_training_and_validation_equal_a_plain_loop(layer, ranks):
     assert is_whole(found[2]) == (ranks == 3 and layer is not WarmUp)
 
 
-@pytest.mark.parametrize("layer", [Scratch, Recurrent])
+@pytest.mark.parametrize("layer", [Scratch, Recurrent, Meters])
 def test_caches_and_rows_of_samples_stay_with_their_workers(layer):
     found = fit(layer, comm=world(3))
     assert_plain(found, train_plainly(layer))

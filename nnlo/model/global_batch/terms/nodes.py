@@ -30,6 +30,7 @@ LINEAR = ADDITIONS | STACKS | COPIES
 SELECTIONS = _name("Index", "MaskedSelect", "IndexSelect")
 _PICKS = _name("Select", "Unbind")
 SLICES = _PICKS | _name("Slice")
+_ROW_TAKERS = SLICES | SELECTIONS | _name("Split", "SplitWithSizes")
 MEANS = _name("Mean", overloads=2)
 SUMS = _name("Sum", overloads=2) | _name("Nansum")
 CROSS_ENTROPIES = _name("NllLoss", "NllLoss2D")
@@ -116,6 +117,18 @@ def is_of_one_sample(node: Any, samples: int) -> bool:
         and read_output_shape(*list_operands(earlier)[0])[0] == samples
         for earlier in _list_last_nodes(node)
     )
+
+
+def is_of_all_samples(node: Any, samples: int) -> bool:
+    """Whether a value is evidently computed from a row for each sample, as the loss of one of several heads is."""
+    last = list(_list_last_nodes(node))
+    takes_rows = any(
+        earlier.name() in _ROW_TAKERS
+        and read_output_shape(earlier, 0)[:1] != read_output_shape(*list_operands(earlier)[0])[:1]
+        for earlier in last
+    )
+    has_rows = any(read_output_shape(earlier, 0)[:1] == (samples,) for earlier in last)
+    return samples > 1 and has_rows and not (takes_rows or is_of_one_sample(node, samples))
 
 
 def reads_own_rows(node: Any) -> bool:

@@ -41,6 +41,7 @@ class LossSummary(NamedTuple):
         rows: What its metrics count by.
         layout: `Form.layout`, or -1 if the form `is_blank`.
         repeats: If it seems to average a term for each sample, the number of such terms per sample; else 0.
+            Below 1, they count by their divisors if the terms of all parts correspond.
         witness: See `nonlinear.py`; NaN without one.
         columns: A number that is equal in all parts if the divisors of columns grow with the samples; NaN without any.
         needs_samples: Whether it has a term without a divisor that is more than a penalty on parameters may be.
@@ -176,7 +177,7 @@ def _mix(values: Tensor) -> float:
 def _count_repeats(form: Form) -> float:
     """The terms of one kind per sample that the loss averages, as `sum(losses) / len(x)` does; 0 if there are none."""
     averaged = [
-        term.name
+        term
         for term in form.pieces
         # The divisor of a bare sum is its own, and a division by 1 says little.
         if term.path.averagings > (type(term.count) is float and term.count == form.samples)
@@ -187,8 +188,12 @@ def _count_repeats(form: Form) -> float:
             divisor = term.path.divisor
             is_averaged = term.path.is_listed and type(divisor) is float and not divisor % form.samples
             if is_averaged and nodes.is_of_one_sample(term.node, form.samples):
-                averaged.append(term.name)
-    return max(Counter(averaged).values()) / form.samples if averaged else 0.0
+                averaged.append(term)
+    if not averaged:
+        return 0.0
+    # A model may have as many heads as the part has samples. A single part cannot be sure, so this does not return 0.
+    are_heads = all(nodes.is_of_all_samples(term.node, form.samples) for term in averaged)
+    return (1 if are_heads else max(Counter(term.name for term in averaged).values())) / form.samples
 
 
 class Plan(Enum):
