@@ -50,9 +50,9 @@ class LoopState:
         gradients: What the backward passes since the last step have left.
         has_gathered: Whether backward passes may lead through a gather or a synchronised BatchNorm layer.
         norm_names: The numbers and names of those layers.
-        has_gathered_outputs: Whether a gather has joined rows with gradients since the last loss.
         loss_weight: Within such a backward pass of `Run.backward`, the weight of its loss; else None.
         trains_in_eval_mode: Whether the last such pass has found no model in training mode.
+        has_gathered_outputs: Whether a gather has joined rows with gradients since the last loss.
         has_late_logs: Whether values were logged after the training, which the workers have yet to average.
         earlier_entries: Replace those of `state_dict`, while an exit saves an earlier state.
     """

@@ -399,7 +399,10 @@ async def _probe_on_workers(transport: Transport, job: JobPlan, data: Data) -> _
 
 
 async def _refuse_different_orders(transport: Transport, job: JobPlan, data: Data) -> None:
-    """Raise DataError if the workers get the same samples in different orders. Samples may also be made anew."""
+    """Raise DataError if the workers get the same samples in different orders.
+
+    Different samples are allowed, since a generator may make its samples anew.
+    """
 
     def summarize() -> list[list[int]] | None:
         if not job.topology.nodes[transport.rank].worker:
