@@ -124,9 +124,14 @@ class SyncForward:
         # The compiler's error quotes the next line, and in a custom loop nnlo cannot catch that error.
         return self._run_with_statistics(*arguments, **keywords)  # drop fullgraph=True, or give sync_batchnorm=False
 
+    @property
+    def _is_in_step(self) -> bool:
+        """Whether this call is part of a training step. A custom loop's `NormForward` has a wider rule."""
+        return (self._layer.training or self._model.training) and self._group.is_in_step
+
     @outside_compiler
     def _run_with_statistics(self, *arguments: Any, **keywords: Any) -> Any:
-        if not ((self._layer.training or self._model.training) and self._group.is_in_step):
+        if not self._is_in_step:
             return self.__wrapped__(*arguments, **keywords)
         with without_process_group(self._layer), _GlobalStatistics(self._group, self._number) as mode:
             output = self.__wrapped__(*arguments, **keywords)
