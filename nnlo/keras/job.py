@@ -295,10 +295,12 @@ def _refuse_unread_compile(job: JobPlan) -> None:
 def _is_other_loss(stored: Any, loss: Loss) -> bool:
     """Whether the loss of an .h5 file, which is a name, an object or one for each output, is not `loss`."""
     if isinstance(stored, dict) and "class_name" in stored:
-        return bool(stored["config"].get("label_smoothing")) or _is_other_loss(stored["class_name"], loss)
+        has_options = stored["config"].get("label_smoothing") or stored["config"].get("ignore_class") is not None
+        return bool(has_options) or _is_other_loss(stored["class_name"], loss)
     if isinstance(stored, dict | list):
         return any(_is_other_loss(one, loss) for one in (stored.values() if isinstance(stored, dict) else stored))
-    return stored is not None and str(stored).lower().replace("_", "") != loss.name.replace("_", "")
+    name = str(stored).lower().replace("_", "").removeprefix("sparse")  # nnlo's cross entropy takes class numbers too
+    return stored is not None and name != loss.name.replace("_", "")
 
 
 def _warn_of_other_loss(loss: Loss, model: Any, step: KerasStep) -> None:

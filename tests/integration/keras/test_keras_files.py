@@ -236,6 +236,7 @@ def test_a_whole_model_in_h5(version):
         ("sgd mse", "--loss mse", "--optimizer"),
         ("sgd mse", "--loss mse --optimizer adam", ""),
         ("adam categorical_crossentropy", "", ""),
+        ("adam sparse_categorical_crossentropy", "", ""),
     ],
 )
 def test_another_compile_of_an_h5_file_than_the_defaults_has_to_be_given(compiled, given, asked):
