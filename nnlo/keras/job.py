@@ -50,8 +50,9 @@ _LINKS = {
     "BCEWithLogitsLoss": "sigmoid",
     "binary_cross_entropy_with_logits": "sigmoid",
 }
-#: The default learning rate of Adam, in Keras and in torch.
-_ADAMS_RATE = 1e-3
+#: The settings of Keras' Adam with which it trains as that of torch does by default.
+_PLAIN_ADAM = {"learning_rate": 1e-3, "lr": 1e-3, "beta_1": 0.9, "beta_2": 0.999}
+_ADAMS_EXTRAS = ("amsgrad", "decay", "weight_decay", "clipnorm", "global_clipnorm", "clipvalue", "use_ema")
 
 
 def adapt_to_keras(job: JobPlan, module: KerasModule, sample: ProbeBatch, warns: bool) -> JobPlan:
@@ -278,18 +279,25 @@ def _refuse_unread_compile(job: JobPlan) -> None:
         return
     stored = find_unread_compile(path)
     flags = []
-    if job.loss.step.prefers_model_loss and not job.loss.step.training and _is_other_loss(stored.get("loss"), job.loss):
+    is_other_loss = stored.get("loss_weights") or _is_other_loss(stored.get("loss"), job.loss)
+    if job.loss.step.prefers_model_loss and not job.loss.step.training and is_other_loss:
         flags.append("--loss")
     if job.torch_optimizer and not job.is_optimizer_chosen and (optimizer := stored.get("optimizer_config")):
-        rate = optimizer["config"].get("learning_rate", optimizer["config"].get("lr"))
-        is_usual_rate = isinstance(rate, float) and math.isclose(rate, _ADAMS_RATE, rel_tol=1e-6)
-        is_adam = (
-            optimizer["class_name"].lower().removeprefix("custom>") == "adam" and job.torch_optimizer.name == "adam"
-        )
-        if not (is_adam and (is_usual_rate or job.has_user_rate)):
+        is_same = job.torch_optimizer.name == "adam" and _is_plain_adam(optimizer, job.has_user_rate)
+        if not is_same:
             flags.append("--optimizer")
     if flags:
         raise OptionsError(f"{path}: its compile() is not read from an .h5 file: give {' and '.join(flags)}")
+
+
+def _is_plain_adam(stored: Mapping[str, Any], has_user_rate: bool) -> bool:
+    settings = dict(stored["config"])
+    if has_user_rate:
+        settings |= {"learning_rate": 1e-3, "lr": 1e-3}
+    values = [(settings.get(name, usual), usual) for name, usual in _PLAIN_ADAM.items()]
+    are_usual = all(isinstance(value, float) and math.isclose(value, usual, rel_tol=1e-6) for value, usual in values)
+    is_adam = stored["class_name"].lower().removeprefix("custom>") == "adam"
+    return is_adam and are_usual and not any(map(settings.get, _ADAMS_EXTRAS))
 
 
 def _is_other_loss(stored: Any, loss: Loss) -> bool:

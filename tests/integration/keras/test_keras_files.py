@@ -236,12 +236,16 @@ def test_a_whole_model_in_h5(version):
         ("sgd mse", "--loss mse", "--optimizer"),
         ("sgd mse", "--loss mse --optimizer adam", ""),
         ("adam categorical_crossentropy", "", ""),
+        ("clipping categorical_crossentropy", "", "--optimizer"),
+        ("momentum categorical_crossentropy", "--lr 0.01", "--optimizer"),
         ("adam sparse_categorical_crossentropy", "", ""),
     ],
 )
 def test_another_compile_of_an_h5_file_than_the_defaults_has_to_be_given(compiled, given, asked):
     model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(2, "softmax")])
-    model.compile(*compiled.split())
+    optimizer, loss = compiled.split()
+    others = {"clipping": keras.optimizers.Adam(clipnorm=1.0), "momentum": keras.optimizers.Adam(beta_1=0.5)}
+    model.compile(others.get(optimizer, optimizer), loss)
     model.save("whole.h5")
     with h5py.File("data.h5", "w") as file:
         file["features"] = np.ones((8, 4), np.float32)
