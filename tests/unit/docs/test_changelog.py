@@ -17,7 +17,7 @@ def test_this_release_has_a_few_highlights_and_then_its_upgrade_steps():
     highlights, steps, _ = release.partition("**Upgrade steps")
     assert steps
     assert len(highlights.strip().splitlines()[2:]) <= 5
-    assert len(release.split()) <= 700
+    assert len(release.split()) <= 400
 
 
 def test_it_begins_with_this_version():
