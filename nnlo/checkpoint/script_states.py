@@ -2,7 +2,7 @@
 
 If the first epoch ends in the middle of a pass over a cycled loader, a checkpoint that is due is saved one step later,
 and resumes exactly. If that epoch ends by a count of your own, the checkpoint is saved at once. A run that resumes from
-it begins a new pass instead of continuing the old one, and warns.
+it begins a new pass instead of continuing the old one.
 
 With fewer workers, the `run.state` of the missing workers is dropped. nnlo warns of that if the workers' values differ.
 """

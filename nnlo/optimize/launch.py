@@ -193,7 +193,7 @@ def dry_run_trial(
         group = group.Split(fold_group_of(group.rank, group.size, folds, topology).ranks[0], group.rank)
     manager = run_on_all_sync(lambda: build(group, point, **fold) if comm.rank else None, undo=_close)
     results, error = try_call(manager.rehearse if manager else lambda: None)
-    report = run_on_all_sync(lambda: _result_or_raise(results, error), undo=lambda _: None)
+    report = run_on_all_sync(lambda: _result_or_raise(results, error))
     largest = max(blocks, key=len)
     return report if comm.rank == largest[0] else None
 

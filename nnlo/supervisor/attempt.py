@@ -75,6 +75,7 @@ class Attempt:
             (folder / HEARTBEATS_FOLDER / job).mkdir(parents=True)
         environment = {"SLURM_KILL_BAD_EXIT": "1", **os.environ, **dict.fromkeys(ATTEMPT_VARIABLES, self._mark)}
         if is_restart and slurm.is_in_allocation():
+            # Slurm holds the cores of the old step until it gives a failed node up.
             environment.setdefault("SLURM_OVERLAP", "1")
         follow_parent = None
         if sys.platform == "linux":  # so that the job ends if the supervisor is killed
