@@ -438,31 +438,6 @@ class CollectiveAlgorithm(Algorithm):
         """Return to the weights after the last `apply`: this round's updates are dropped, for example as not finite."""
 
 
-class SlicewiseMerge(CollectiveAlgorithm):
-    """An algorithm whose `merge` can be done slice by slice, and whose codec encodes the result without loss.
-
-    Each worker then merges one slice of all updates: it calls `merge_slice`, and then `finish_slice`.
-    """
-
-    gathers = True
-
-    @abstractmethod
-    def merged_memory(self, state: State) -> Tensor:
-        """The memory for the result of all slices, shape (n,)."""
-
-    @abstractmethod
-    def merge_slice(self, updates: Sequence[Update], out: Tensor) -> None:
-        """Merge the same slice of all updates, which may be overwritten, into `out`."""
-
-    @abstractmethod
-    def count_draws(self, merged: Tensor) -> int:
-        """With `draws_in_merge`: how many random numbers `finish_slice` takes for a merged slice."""
-
-    @abstractmethod
-    def finish_slice(self, merged: Tensor, skipped: int, state: State) -> None:
-        """Complete a merged slice in place; the slices before it take the first `skipped` random numbers."""
-
-
 def mean(updates: Sequence[Update]) -> Tensor:
     """The mean of the updates, weighted by samples, in the memory of the first."""
     merged = updates[0].vector

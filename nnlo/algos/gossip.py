@@ -57,9 +57,18 @@ class GossipAlgorithm(Algorithm):
         If a function gives the graph, only the weights of round 0 are returned.
         Raises OptionsError if the graph is impossible for this number of nodes, or does not suit the algorithm.
         """
-        if nodes not in self._mixings:
-            self._mixings[nodes] = self._checked(self.graph.mixings(nodes))
-        return self._mixings[nodes]
+        if nodes in self._mixings:
+            return self._mixings[nodes]
+        mixings = self.graph.mixings(nodes)
+        flag = f"--graph {self.graph.graph_name}"
+        if self.one_graph and (len(mixings) > 1 or self.graph.graph_function):
+            raise OptionsError(
+                f"{flag} changes from round to round, and this --mode needs a fixed graph: choose another graph"
+            )
+        if self.both_ways and not all(mixing.is_symmetric for mixing in mixings):
+            raise OptionsError(f"{flag} is directed, and this --mode needs an undirected graph: choose another graph")
+        self._mixings[nodes] = mixings
+        return mixings
 
     def mixing(self, number: int, nodes: int, present: Sequence[int]) -> Mixing:
         """The mixing weights of round `number` among the `present` nodes, out of `nodes`. Raises OptionsError."""
@@ -67,18 +76,6 @@ class GossipAlgorithm(Algorithm):
             return self.graph.function_mixing(number, nodes, present)
         mixings = self.mixings(len(present))
         return mixings[number % len(mixings)]
-
-    def _checked(self, mixings: tuple[Mixing, ...]) -> tuple[Mixing, ...]:
-        name = self.graph.graph_name
-        if self.one_graph and (len(mixings) > 1 or self.graph.graph_function):
-            raise OptionsError(
-                f"--graph {name} changes from round to round, and this --mode needs a fixed graph: choose another graph"
-            )
-        if self.both_ways and not all(mixing.is_symmetric for mixing in mixings):
-            raise OptionsError(
-                f"--graph {name} is directed, and this --mode needs an undirected graph: choose another graph"
-            )
-        return mixings
 
     @abstractmethod
     def mix(self, x: Tensor, values: Sequence[Value], own: int, state: State) -> None:

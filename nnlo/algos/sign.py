@@ -41,17 +41,13 @@ class SignOptions(VoteOptions):
         choices=lambda: ZEROS,
     )
 
-    @property
-    def zeros_become(self) -> str:
-        """What zeros become: one of ZEROS."""
-        return self.zero or ("random" if self.rand_zero else "zero")
-
 
 class Sign(Voting):
     """The steps of the module's docstring."""
 
     def __init__(self, options: SignOptions) -> None:
-        super().__init__(options, most=1, zero=options.zeros_become)
+        zero = options.zero or ("random" if options.rand_zero else "zero")
+        super().__init__(options, most=1, zero=zero)
         self.momentum = options.vote_momentum
 
     def memory(self, x: Tensor) -> State:

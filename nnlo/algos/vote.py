@@ -32,21 +32,7 @@ MOST_BITS = 16
 MOST_COUNTED_BITS = 8
 #: Added to the arguments of exp's logarithms, which are then positive.
 OFFSET = 1.0001
-
-
-def linear_share(size: Tensor, bound: Tensor) -> Tensor:
-    """`size / bound`, shape (n,), written to `size`: from 0 to 1, or nan for 0 / 0."""
-    return size.div_(bound)
-
-
-def logarithmic_share(size: Tensor, bound: Tensor) -> Tensor:
-    """The quotient ln(size + OFFSET) / ln(bound + OFFSET), at most 1; overwrites both arguments."""
-    share = size.add_(OFFSET).log_().div_(bound.add_(OFFSET).log_())
-    return share.clamp_(max=1.0)  # rounding of the logarithms may exceed 1
-
-
-#: The rules by name.
-BINNINGS = {"lin": linear_share, "exp": logarithmic_share}
+BINNINGS = ("lin", "exp")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -110,5 +96,9 @@ class BinnedVote(Voting):
         sign = gradient.sign()
         bound = torch.maximum(upper * sign, lower * sign)
         wide = torch.promote_types(gradient.dtype, torch.float32)  # 16 bits cannot tell OFFSET from 1
-        share = BINNINGS[self.options.binning](gradient.abs_().to(wide), bound.to(wide))
+        size = gradient.abs_().to(wide)
+        if self.options.binning == "lin":
+            share = size.div_(bound.to(wide))  # nan for 0 / 0
+        else:  # the rounding of the logarithms may give more than 1
+            share = size.add_(OFFSET).log_().div_(bound.to(wide).add_(OFFSET).log_()).clamp_(max=1.0)
         return share.mul_(self.levels.most).ceil_().mul_(sign).nan_to_num_(0.0)

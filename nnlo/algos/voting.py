@@ -23,11 +23,11 @@ import torch
 from torch import Tensor
 
 from nnlo.algos.base import (
+    CollectiveAlgorithm,
     InitContext,
     MeanGradient,
     Pattern,
     ServerAlgorithm,
-    SlicewiseMerge,
     State,
     SyncEveryOptions,
     Update,
@@ -61,10 +61,13 @@ class VoteOptions(SyncEveryOptions):
     )
 
 
-class Voting(MeanGradient, ServerAlgorithm, SlicewiseMerge):
-    """The steps of the module's docstring. most: K; zero: one of ZEROS; count: whether `report` counts the levels."""
+class Voting(MeanGradient, ServerAlgorithm, CollectiveAlgorithm):
+    """The steps of the module's docstring. most: K; zero: one of ZEROS; count: whether `report` counts the levels.
 
-    synchronous = True
+    Without a master, each worker may count one slice of all votes: it calls `merge_slice`, and then `finish_slice`.
+    """
+
+    synchronous = gathers = True
     lockstep = answers_merged = keeps_x = True
     fixed = frozenset(("seed", "index", "levels", "vote", "floats"))
     alike = frozenset(("optimizer", "steps", "usages"))
@@ -166,23 +169,22 @@ class Voting(MeanGradient, ServerAlgorithm, SlicewiseMerge):
         }
 
     def merge(self, updates: Sequence[Update], w: Tensor, state: State) -> Tensor:
-        vote = self.merged_memory(state)
+        vote: Tensor = state["vote"]
         self.merge_slice(updates, vote)
         self.finish_slice(vote, 0, state)
         return vote
 
-    def merged_memory(self, state: State) -> Tensor:
-        vote: Tensor = state["vote"]
-        return vote
-
     def merge_slice(self, updates: Sequence[Update], out: Tensor) -> None:
+        """Merge the same slice of all updates, which may be overwritten, into `out`."""
         voters = sum(update.workers for update in updates)
         rounded_mean([update.vector for update in updates], self.levels.most, voters, out)
 
     def count_draws(self, merged: Tensor) -> int:
+        """With `draws_in_merge`: how many random numbers `finish_slice` takes for a merged slice."""
         return len(merged) - int(np.count_nonzero(merged.numpy())) if merged.is_cpu else len(merged)
 
     def finish_slice(self, merged: Tensor, skipped: int, state: State) -> None:
+        """Complete a merged slice in place; the slices before it take the first `skipped` random numbers."""
         fill_zeros(merged, self.zero, (state["seed"], 0, state["steps"]), skipped)
 
     def apply(self, x: Tensor, merged: Tensor, state: State) -> None:

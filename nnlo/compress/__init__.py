@@ -1,12 +1,11 @@
 """Compression of updates: the codecs, their registry, and error feedback."""
 
 from nnlo.compress.base import CODECS, Codec, CodecSpec, Reduction
-from nnlo.compress.bins import Bins
+from nnlo.compress.bins import Bins, ScaledSign
 from nnlo.compress.compressor import Compressor
 from nnlo.compress.half import Bf16, Fp16
 from nnlo.compress.powersgd import Powersgd
 from nnlo.compress.qsgd import Qsgd
-from nnlo.compress.sign import ScaledSign
 from nnlo.compress.topk import Topk
 
 CODECS.register("fp16", Fp16)

@@ -95,6 +95,23 @@ class Codec(ABC, Generic[SettingsT]):
         out.add_(decoded, alpha=factor)
 
 
+class Identity(Codec[Options]):
+    """The bytes of the vector as they are, for updates that are gathered without compression."""
+
+    needs_feedback = False
+    types = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
+
+    def __init__(self, layout: Layout) -> None:
+        super().__init__(Options(), layout)
+        self.nbytes = layout.numel * layout.dtype.itemsize
+
+    def encode(self, vector: Tensor, memory: Tensor, state: State) -> None:
+        memory.view(self.layout.dtype).copy_(vector)
+
+    def decode(self, memory: Tensor, out: Tensor) -> None:
+        out.copy_(memory.view(self.layout.dtype))
+
+
 class SliceableCodec(Codec[SettingsT]):
     """A codec whose encoded vectors can be cut into slices, each of which decodes to its elements of the whole.
 

@@ -28,11 +28,12 @@ import torch
 from torch import Tensor
 
 from nnlo.algos.allreduce import Allreduce
-from nnlo.algos.base import Algorithm, SlicewiseMerge
+from nnlo.algos.base import Algorithm
+from nnlo.algos.voting import Voting
 from nnlo.comm.messages import Flag
 from nnlo.comm.sum_sizes import choose_bucket_bytes
 from nnlo.compress import Codec, Compressor, Reduction
-from nnlo.compress.identity import Identity
+from nnlo.compress.base import Identity
 from nnlo.data.datasets.order_digest import OrderComparison
 from nnlo.data.scheduler import BatchSpan
 from nnlo.model.backward.gradient_tracker import split_into_runs
@@ -228,7 +229,7 @@ class CollectiveWorker(PeerWorker):
                 means = EarlyMeans(link, self._workers.duplicates[1])
                 return BucketedCast(link, codec, self._bucket_bytes, None, means)
             scheme = choose_mean(link, codec, feedback, seed)
-        elif isinstance(algorithm, SlicewiseMerge) and (sliced := slice_if_cheaper(codec, self._workers.size)):
+        elif isinstance(algorithm, Voting) and (sliced := slice_if_cheaper(codec, self._workers.size)):
             scheme = SlicedMerge(link, sliced, algorithm, self.model.state)
         else:
             model = self.model  # the scheme keeps the function, and a cycle would hold the worker's memory

@@ -28,7 +28,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from nnlo.algos.base import SlicewiseMerge, State, Update, UpdateInfo
+from nnlo.algos.base import State, Update, UpdateInfo
+from nnlo.algos.voting import Voting
 from nnlo.compress import Codec, Compressor
 from nnlo.compress.base import SliceableCodec
 from nnlo.compress.sliced import SlicedCodec
@@ -184,7 +185,7 @@ class SlicedMerge(_Sliced):
 
     is_mean = False
 
-    def __init__(self, link: DeviceLink, codec: SlicedCodec, algorithm: SlicewiseMerge, state: State) -> None:
+    def __init__(self, link: DeviceLink, codec: SlicedCodec, algorithm: Voting, state: State) -> None:
         super().__init__(link, codec)
         self._algorithm = algorithm
         self._state = state
@@ -192,7 +193,7 @@ class SlicedMerge(_Sliced):
 
     async def merge(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
         algorithm = self._algorithm
-        merged = algorithm.merged_memory(self._state)
+        merged: Tensor = self._state["vote"]
         own = self._result_codec.split(merged)[self._rank]
         algorithm.merge_slice(_decode_updates(self._slice_codec, self._slices, self._decoded, samples, version), own)
         skipped = 0  # the random draws of the workers before this one
