@@ -123,36 +123,29 @@ def broadcast_result(work: Callable[[], T], root: int = 0) -> T:
 
     If it fails, all raise, as in `raise_on_all`.
     """
-    shared: list[T] = []
 
-    async def share(transport: Transport) -> None:
+    async def share(transport: Transport) -> T:
         results, fault = try_call(work) if transport.rank == root else ([None], None)
         await raise_on_all(transport, fault)
-        shared.extend(await all_gather_object(transport, results[0]))
+        shared: list[T] = await all_gather_object(transport, results[0])
+        return shared[root]
 
-    _on_all_ranks(share)
-    return shared[root]
+    return _on_all_ranks(share)
 
 
 def all_gather_sync(value: T) -> list[T]:
     """Like `all_gather_object`, but a plain function, for all ranks that the launcher started."""
-    values: list[T] = []
-
-    async def gather(transport: Transport) -> None:
-        values.extend(await all_gather_object(transport, value))
-
-    _on_all_ranks(gather)
-    return values
+    return _on_all_ranks(lambda transport: all_gather_object(transport, value))
 
 
-def _on_all_ranks(main: Main[None], fault: Exception | None = None) -> None:
+def _on_all_ranks(main: Main[T], fault: Exception | None = None) -> T:
     """Run `main` over MPI. If MPI cannot be loaded, raises `fault` or, without one, the reason."""
     try:
         from nnlo.comm.mpi.lifecycle import MPI
         from nnlo.comm.mpi.world import MpiWorld
     except NnloError as error:
         raise fault or error from None
-    MpiWorld(MPI.COMM_WORLD, transport="mpi").run(main)
+    return run_everywhere(MpiWorld(MPI.COMM_WORLD, transport="mpi"), main)
 
 
 def try_call(work: Callable[[], T]) -> tuple[list[T], Exception | None]:

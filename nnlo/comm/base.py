@@ -232,15 +232,10 @@ def run_steps(steps: Generator[int, None, T]) -> T:
             return result
 
 
-class Doorbell(Waitable):
-    """Ready once `condition()` is true, which a waiting rank checks whenever another one rings for it."""
+class Doorbell(Condition):
+    """A condition that other ranks change, and which a waiting rank checks whenever one of them rings for it."""
 
-    def __init__(self, condition: Callable[[], bool]) -> None:
-        self._condition = condition
-
-    @property
-    def ready(self) -> bool:
-        return self._condition()
+    wakes = False
 
     @abstractmethod
     def ring(self, peers: Iterable[int]) -> None:

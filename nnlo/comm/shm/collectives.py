@@ -41,7 +41,7 @@ class GroupMemory(Protocol):
 
 
 class ShmCollective(Waitable):
-    """Collective number `number` of a group; `done`: whether it is complete."""
+    """Collective number `number` of a group; `done`: whether it is complete. Creating it publishes this rank's data."""
 
     wakes = True
 
@@ -75,10 +75,6 @@ class ShmCollective(Waitable):
         return self.group.published(kind, self.number)
 
     @abstractmethod
-    def start(self) -> None:
-        """Publish this rank's data, if it contributes any."""
-
-    @abstractmethod
     def advance(self) -> None:
         """Go as far as possible with what the others have published."""
 
@@ -91,9 +87,7 @@ class ShmSum(ShmCollective):
         self._memory = memory
         self._summed: Tensor | None = None
         self._slices = [slice(*bounds) for bounds in slice_bounds(memory.numel(), group.size)]
-
-    def start(self) -> None:
-        self.publish_in_place(self._memory)
+        self.publish_in_place(memory)
 
     def advance(self) -> None:
         others = self.group.size - 1
@@ -137,9 +131,7 @@ class ShmHostSum(ShmCollective):
         super().__init__(group, number)
         self._memory = memory
         self._has_added = False
-
-    def start(self) -> None:
-        self.total = self._shared = self.publish_in_place(self._memory)
+        self.total = self._shared = self.publish_in_place(memory)
 
     def advance(self) -> None:
         group = self.group
@@ -175,9 +167,7 @@ class ShmShortSum(ShmCollective):
     def __init__(self, group: GroupMemory, number: int, memory: Tensor) -> None:
         super().__init__(group, number)
         self._memory = memory
-
-    def start(self) -> None:
-        self._own = self.publish_copy(self._memory)
+        self._own = self.publish_copy(memory)
 
     def advance(self) -> None:
         if len(published := self.published(PUBLISHED)) == self.group.size - 1:
@@ -194,9 +184,7 @@ class ShmParts(ShmCollective, SharedParts):
         self._room = group.borrow(number, torch.uint8, (nbytes,))
         self._own = self._room.numpy()
         write(self._own)
-
-    def start(self) -> None:
-        self.group.publish(PUBLISHED, self.number, self._room)
+        group.publish(PUBLISHED, number, self._room)
 
     def advance(self) -> None:
         if len(published := self.published(PUBLISHED)) == self.group.size - 1:
@@ -211,9 +199,7 @@ class ShmAllGather(ShmCollective):
         super().__init__(group, number)
         self._local = local
         self._table = table
-
-    def start(self) -> None:
-        self.publish_copy(self._local)
+        self.publish_copy(local)
 
     def advance(self) -> None:
         if len(published := self.published(PUBLISHED)) == self.group.size - 1:
@@ -234,9 +220,7 @@ class ShmRows(ShmCollective):
         self._outgoing = outgoing
         self._incoming = incoming
         self._has_read = False
-
-    def start(self) -> None:
-        self._shared = self.publish_in_place(self._outgoing)
+        self._shared = self.publish_in_place(outgoing)
 
     def advance(self) -> None:
         others = self.group.size - 1
@@ -256,10 +240,8 @@ class ShmBroadcast(ShmCollective):
         super().__init__(group, number)
         self._memory = memory
         self._root = root
-
-    def start(self) -> None:
-        if self._root == self.group.rank:
-            self.publish_copy(self._memory)
+        if root == group.rank:
+            self.publish_copy(memory)
             self.done = True
 
     def advance(self) -> None:
@@ -276,14 +258,12 @@ class ShmAllocation(ShmCollective):
 
     def __init__(self, group: GroupMemory, number: int, nbytes: int) -> None:
         super().__init__(group, number)
-        self.memory = torch.zeros(0, dtype=torch.uint8, device="cpu")
         self._nbytes = nbytes
-
-    def start(self) -> None:
-        if self.group.rank == 0:
-            self.memory = self.group.host.alloc(self._nbytes)
-            self.group.publish(PUBLISHED, self.number, self.memory)
+        if group.rank == 0:
+            self.memory = group.host.alloc(nbytes)
+            group.publish(PUBLISHED, number, self.memory)
         else:
+            self.memory = torch.zeros(0, dtype=torch.uint8, device="cpu")
             self.publish_copy(self.memory)
 
     def advance(self) -> None:

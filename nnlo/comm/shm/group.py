@@ -127,7 +127,6 @@ class SharedGroup(SharedCollectives):
     def _begin(self, collective: C) -> C:
         self._pending[collective.number] = collective
         self._started += 1
-        collective.start()
         self._advance(collective)
         return collective
 

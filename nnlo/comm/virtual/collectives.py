@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -115,22 +114,6 @@ class VirtualCollective:
             del self.world.collectives[self.key]
 
 
-def ring_allreduce(size: int, nbytes: int) -> tuple[int, float]:
-    """The number of steps and the bytes per link of a ring allreduce."""
-    return 2 * (size - 1), 2 * (size - 1) / size * nbytes
-
-
-def ring_gather(size: int, nbytes: int) -> tuple[int, float]:
-    """The number of steps and the bytes per link of a ring allgather of `nbytes` from each rank."""
-    return size - 1, (size - 1) * nbytes
-
-
-def tree_broadcast(size: int, nbytes: int) -> tuple[int, float]:
-    """The number of steps and the bytes per link of a broadcast down a binary tree."""
-    depth = math.ceil(math.log2(size))
-    return depth, depth * nbytes
-
-
 def sum_all(memories: Memories) -> None:
     """Replace each rank's memory with the sum of all, added in the order of the group."""
     total = memories[0][0]
@@ -155,12 +138,10 @@ def transpose_rows(memories: Memories) -> None:
             incoming[sender].copy_(row)
 
 
-def broadcast_from(root: int) -> Callable[[Memories], None]:
-    def work(memories: Memories) -> None:
-        for (memory,) in memories:
-            memory.copy_(memories[root][0])
-
-    return work
+def copy_to_all(root: int, memories: Memories) -> None:
+    """Replace each rank's memory with that of rank `root`."""
+    for (memory,) in memories:
+        memory.copy_(memories[root][0])
 
 
 def do_nothing() -> None:

@@ -15,7 +15,7 @@ from torch import Tensor
 from nnlo.comm.background import BackgroundExecutor, ThreadTask, run_now
 from nnlo.comm.base import Task, Transport, World
 from nnlo.comm.costs import Costs, Host
-from nnlo.comm.virtual.rng import RandomStates, SharedRandomState
+from nnlo.comm.virtual.rng import SharedRandomState
 from nnlo.comm.virtual.scheduler import Action, Delay, VirtualGroup, VirtualProcess
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.comm.virtual.world import VirtualWorld
@@ -31,6 +31,7 @@ class LocalWorld(VirtualWorld):
     """`size` ranks that take turns in this process; their background work runs on threads."""
 
     hosts_coordinator = True
+    _random_states = SharedRandomState  # threads that read data draw from the state too, so it must not be swapped
 
     def __init__(self, size: int) -> None:
         super().__init__(size, hosts=[Host(tuple(range(size)), os.cpu_count() or 1)], costs=NO_COSTS, direct=True)
@@ -65,10 +66,6 @@ class LocalWorld(VirtualWorld):
             self.undelivered.clear()
             self.collectives.clear()
             self._events.clear()
-
-    def _random_states(self) -> RandomStates:
-        """One random state for all ranks: threads that read data draw from it too, so it must not be swapped."""
-        return SharedRandomState()
 
     def _transport(self, process: VirtualProcess, group: VirtualGroup) -> Transport:
         return LocalTransport(self, process, group)

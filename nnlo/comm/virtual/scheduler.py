@@ -28,12 +28,12 @@ from nnlo.errors import PeerLost
 Action: TypeAlias = Callable[[], None]
 
 
+@dataclass(eq=False)
 class Wait(Effect[list[Waitable]]):
     """Suspend the rank until a source is ready, or until `deadline`."""
 
-    def __init__(self, sources: Sequence[Waitable], deadline: float | None) -> None:
-        self.sources = sources
-        self.deadline = deadline
+    sources: Sequence[Waitable]
+    deadline: float | None
 
     def ready(self) -> list[Waitable]:
         """The sources that are ready. Raises PeerLost if one of them never will be."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -17,14 +18,11 @@ from nnlo.comm.virtual.collectives import (
     Memories,
     VirtualCollective,
     VirtualRequest,
-    broadcast_from,
+    copy_to_all,
     do_nothing,
     gather_into_all,
-    ring_allreduce,
-    ring_gather,
     sum_all,
     transpose_rows,
-    tree_broadcast,
 )
 from nnlo.comm.virtual.scheduler import Delay, GatherBytes, Scheduler, VirtualGroup, VirtualProcess, Wait
 from nnlo.errors import PeerLost, ProtocolError
@@ -98,33 +96,35 @@ class VirtualTransport(CollectiveTransport):
         return await Wait(sources, deadline)
 
     def all_reduce(self, memory: Tensor) -> Waitable:
-        return self._collective("an allreduce", [memory], sum_all, ring_allreduce(self.size, memory.nbytes))
+        steps = 2 * (self.size - 1)  # round a ring
+        return self._collective("an allreduce", [memory], sum_all, steps, steps / self.size * memory.nbytes)
 
     def all_gather(self, local: Tensor, table: Tensor) -> Waitable:
-        return self._collective("a gathering", [local, table], gather_into_all, ring_gather(self.size, local.nbytes))
+        steps = self.size - 1  # round a ring
+        return self._collective("a gathering", [local, table], gather_into_all, steps, steps * local.nbytes)
 
     def all_gather_in_place(self, table: Tensor) -> Waitable:
         return self.all_gather(table[self.rank], table)
 
     def all_to_all(self, outgoing: Tensor, incoming: Tensor) -> Waitable:
-        cost = ring_gather(self.size, outgoing[0].nbytes)
-        return self._collective("an all-to-all", [outgoing, incoming], transpose_rows, cost)
+        steps = self.size - 1
+        nbytes = steps * outgoing[0].nbytes
+        return self._collective("an all-to-all", [outgoing, incoming], transpose_rows, steps, nbytes)
 
     def broadcast(self, memory: Tensor, root: int) -> Waitable:
-        return self._collective(
-            f"a broadcast from {root}", [memory], broadcast_from(root), tree_broadcast(self.size, memory.nbytes)
-        )
+        steps = math.ceil(math.log2(self.size))  # down a binary tree
+        work = partial(copy_to_all, root)
+        return self._collective(f"a broadcast from {root}", [memory], work, steps, steps * memory.nbytes)
 
     def _collective(
-        self, kind: str, memory: Sequence[Tensor], work: Callable[[Memories], None], cost: tuple[int, float]
+        self, kind: str, memory: Sequence[Tensor], work: Callable[[Memories], None], steps: int, nbytes: float
     ) -> Waitable:
-        """Start this rank's next collective of the group. `cost`: its number of steps and the bytes per link."""
+        """Start this rank's next collective of the group; see `VirtualCollective`."""
         self._collectives += 1
         part = CollectivePart()
         description = f"{kind} of {memory[0].numel()} {memory[0].dtype}"
-        collective = VirtualCollective(
-            self.world, (*self.group.key, self._number, self._collectives), self.group, description, work, *cost
-        )
+        key = (*self.group.key, self._number, self._collectives)
+        collective = VirtualCollective(self.world, key, self.group, description, work, steps, nbytes)
         self.process.backlog.pay(partial(collective.join, self.process, memory, part))
         return part
 
@@ -289,10 +289,8 @@ class VirtualChannel(Channel):
         self._transport.world.notify(self._transport.process, self)
 
     def recv_header(self) -> Header:
-        if not self._arrived and self._lost:
-            raise PeerLost(self.peer)
         if not self._arrived:
-            raise ProtocolError(f"no message from peer {self.peer} to take")
+            raise PeerLost(self.peer) if self._lost else ProtocolError(f"no message from peer {self.peer} to take")
         self._arrived = False
         header = Header.read(self.incoming.numpy().data)
         self._transport.world.charge(self._transport.process, self.incoming[: header.nbytes])

@@ -39,6 +39,8 @@ class VirtualWorld(Scheduler, World):
         ValueError: Unless the hosts have all ranks, each once.
     """
 
+    _random_states: type[RandomStates] = RandomStates
+
     def __init__(
         self,
         size: int,
@@ -75,10 +77,6 @@ class VirtualWorld(Scheduler, World):
         for process in self.processes:  # a world refers to itself, and would keep the model until a garbage collection
             process.result = None
         return result
-
-    def _random_states(self) -> RandomStates:
-        """Separate random states for the ranks."""
-        return RandomStates()
 
     @contextmanager
     def _resources(self) -> Iterator[None]:
