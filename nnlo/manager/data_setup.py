@@ -388,7 +388,7 @@ def _partition_samples(
     split = job.data_split or DataSplit(default_split)
     if split.name == "shared" and not job.cycles_data:
         return []
-    return split.parts(data, index, job.topology.workers, derive_seed(job.split_seed, SeedPurpose.PARTS), classes)
+    return split.parts(data, index, job.topology.workers, derive_seed(job.seeds.split, SeedPurpose.PARTS), classes)
 
 
 def _measured_batches(

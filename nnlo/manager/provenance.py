@@ -108,7 +108,7 @@ def _describe_split(job: JobPlan, plan: TrainingDataPlan, data: DataFingerprint)
     share = job.config.train_split
     split: dict[str, Any] = {
         "share": None if isinstance(share, Fold) else share,
-        "seed": job.split_seed,
+        "seed": job.seeds.split,
         "held_out": plan.held_out.samples if plan.held_out else 0,
         "is_of_files": plan.source is not None,
     }

@@ -78,9 +78,9 @@ def _describe_ranks(world: World, job: JobPlan) -> str:
 
 def _describe_mode(world: World, job: JobPlan, mode: str) -> str:
     """The mode; "" for the default in one process, where nothing is exchanged."""
-    if isinstance(world, LocalWorld) and job.is_mode_open:
+    if isinstance(world, LocalWorld) and job.algo.is_mode_open:
         return ""
-    reason = f" (because of {job.downpour_reason})" if job.downpour_reason else ""
+    reason = f" (because of {job.algo.downpour_reason})" if job.algo.downpour_reason else ""
     if not job.has_server:
         return f"mode {mode}{reason}"
     return f"{'synchronous' if job.algorithm.synchronous else 'asynchronous'} mode {mode}{reason}"

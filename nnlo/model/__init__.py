@@ -5,9 +5,9 @@ from nnlo.model.checks import check_fit
 from nnlo.model.gradient import BatchGradient
 from nnlo.model.losses import LOSSES, Loss, get_loss
 from nnlo.model.metrics import METRICS, Metric, get_metrics
-from nnlo.model.precision import AMP, ScaledStep, check_amp, get_amp
+from nnlo.model.precision import AMP, check_amp, get_amp
 from nnlo.model.scores.whole_set import WholeSetMetric
-from nnlo.model.source import ModelSource, load_model, ready_made
+from nnlo.model.source import load_model, ready_made
 from nnlo.model.step import GradientStep, evaluate
 from nnlo.model.user_code import user_code
 from nnlo.model.weight_files import load_weights
@@ -23,8 +23,6 @@ __all__ = [
     "ModelBuilder",
     "ModelFromJson",
     "ModelPytorch",
-    "ModelSource",
-    "ScaledStep",
     "WholeSetMetric",
     "check_amp",
     "check_fit",

@@ -1,13 +1,12 @@
 """torch's optimizers, applied in place to one flat tensor, and learning-rate schedules."""
 
-from nnlo.optim.clip import NO_CLIP, Clip
+from nnlo.optim.clip import Clip
 from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.optim.groups import ParameterGroup, groups_of
 from nnlo.optim.schedules import SCHEDULES, Schedule
 from nnlo.optim.spec import OPTIMIZERS, OptimizerSpec
 
 __all__ = [
-    "NO_CLIP",
     "OPTIMIZERS",
     "SCHEDULES",
     "Clip",

@@ -50,7 +50,7 @@ def describe_global_batch(job: JobPlan, data: TrainingDataPlan) -> str:
     split_batch = job.algorithm.sync_every * batch
     if not job.has_user_rate or global_batch <= split_batch:
         return ""
-    if job.has_teams or job.downpour_reason:
+    if job.has_teams or job.algo.downpour_reason:
         return f"global batch {global_batch}"
     return f"global batch {global_batch} (to keep it at {split_batch} on any number of ranks, {job.splitting_advice})"
 
@@ -68,7 +68,7 @@ def describe_repeated_reading(job: JobPlan, data: TrainingDataPlan) -> str:
 def advises_splitting_at_start(job: JobPlan) -> bool:
     """Whether the first lines of the log advise split batches, which later lines then do not repeat."""
     has_larger_batch = job.has_user_rate and job.step_batches > job.algorithm.sync_every
-    return has_larger_batch and not (job.has_teams or job.downpour_reason)
+    return has_larger_batch and not (job.has_teams or job.algo.downpour_reason)
 
 
 def announce_server_wait(job: JobPlan, waits: Sequence[float], seconds: float, is_validation_long: bool) -> None:

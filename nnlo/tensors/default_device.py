@@ -5,7 +5,7 @@ A default device slows every call of torch, so nothing here sets one unless the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
@@ -50,9 +50,7 @@ def redirect_default_device(device: torch.device | str) -> AbstractContextManage
 
 
 class _HostSeed(TorchFunctionMode):
-    def __torch_function__(
-        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
-    ) -> Any:
+    def __torch_function__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if func is Tensor.random_ and (generator := kwargs.get("generator")) is not None:
             drawn = torch.empty_like(args[0], device=generator.device)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 import torch
@@ -78,9 +78,7 @@ class _CopyingTo(TorchFunctionMode):
         self._device = device
         self.has_moved = False
 
-    def __torch_function__(
-        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
-    ) -> Any:
+    def __torch_function__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         is_copy = func in (Tensor.__deepcopy__, Tensor.clone)
         if not is_copy or (args[0].is_cpu and self._device == HOST and args[0].is_leaf):
             return func(*args, **kwargs or {})
@@ -103,9 +101,7 @@ class _Cloning(TorchFunctionMode):
         super().__init__()
         self._keeps_storages = keeps_storages
 
-    def __torch_function__(
-        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
-    ) -> Any:
+    def __torch_function__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         if func is not Tensor.__deepcopy__ or (self._keeps_storages and args[0].is_cpu and args[0].is_leaf):
             return func(*args, **kwargs or {})
         clone = args[0].detach().clone().requires_grad_(args[0].requires_grad)

@@ -64,13 +64,8 @@ class Mixing:
 
         1 for a single node.
         """
-        return 1.0 - second_eigenvalue(self.matrix)
-
-
-def second_eigenvalue(matrix: NDArray[np.float64]) -> float:
-    """The second largest modulus of the eigenvalues of `matrix`, shape (n, n); 0 for n = 1."""
-    sizes = np.sort(np.abs(np.linalg.eigvals(matrix)))
-    return float(sizes[-2]) if len(sizes) > 1 else 0.0
+        sizes = np.sort(np.abs(np.linalg.eigvals(self.matrix)))
+        return 1.0 - float(sizes[-2]) if len(sizes) > 1 else 1.0
 
 
 def metropolis(graph: nx.Graph) -> Mixing:

@@ -34,12 +34,6 @@ def estimate_staleness(job: JobPlan) -> float:
     return updates / (options.aggregate or 1)
 
 
-def _advise_fresh_gradients(job: JobPlan) -> str:
-    """What to leave out, so that the workers share each batch."""
-    flags = [flag for flag in map(flag_of, ASYNCHRONOUS_OPTIONS) if job.config.facts.get(flag)]
-    return f"leave out {' and '.join(['--mode downpour', *flags])}, so that the workers take the steps of one process"
-
-
 def warn_of_stale_momentum(job: JobPlan, optimizer: Optimizer, is_resumed: bool) -> None:
     """Warn if the job's gradients are too stale for the momentum of the optimizer's first parameter group."""
     group = optimizer.param_groups[0]
@@ -54,7 +48,8 @@ def warn_of_stale_momentum(job: JobPlan, optimizer: Optimizer, is_resumed: bool)
         limit *= _DIVISOR_GAIN
     if not momentum or staleness * momentum < limit * (1 - momentum):
         return
-    cure = _advise_fresh_gradients(job)
+    flags = [flag for flag in map(flag_of, ASYNCHRONOUS_OPTIONS) if job.config.facts.get(flag)]
+    cure = f"leave out {' and '.join(['--mode downpour', *flags])}, so that the workers take the steps of one process"
     if not find_misfit(optimizer):
         cure += "; or give --mode dana, which is asynchronous too and bears more staleness"
     if is_resumed:

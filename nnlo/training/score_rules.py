@@ -42,13 +42,8 @@ class ScoreRule:
     def of(cls, name: str, metric: str, mode: str | None, files: Iterable[Path | str] = ()) -> ScoreRule:
         return cls(name, (canonical_metric_name(metric),), mode, tuple(map(str, files)))
 
-    @classmethod
-    def from_saved(cls, name: str, saved: Tree) -> ScoreRule:
-        """Read a result of `save`."""
-        return cls(name, tuple(saved["metrics"]), saved["mode"], tuple(saved["files"]))
-
     def save(self) -> Tree:
-        """The keys are part of the format of checkpoints."""
+        """For `read_saved_rules`. The keys are part of the format of checkpoints."""
         return {"metrics": list(self.metrics), "mode": self.mode, "files": list(self.files)}
 
     def has_same_scores(self, other: ScoreRule) -> bool:
@@ -136,7 +131,7 @@ def read_saved_rules(saved: Tree) -> list[ScoreRule]:
     if "rules" not in saved:
         return [ScoreRule(name) for name, _ in saved["callbacks"]]
     pairs = zip(saved["callbacks"], saved["rules"], strict=True)
-    return [ScoreRule.from_saved(name, rule) for (name, _), rule in pairs]
+    return [ScoreRule(name, tuple(rule["metrics"]), rule["mode"], tuple(rule["files"])) for (name, _), rule in pairs]
 
 
 def find_shared_names(callbacks: Iterable[object]) -> set[str]:

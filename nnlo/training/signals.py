@@ -91,10 +91,6 @@ def _die_of(number: int) -> None:
     signal.raise_signal(number)
 
 
-def _has_default_handler(number: signal.Signals) -> bool:
-    return signal.getsignal(number) in (signal.SIG_DFL, signal.default_int_handler, _ignore_copy, hold_signal)
-
-
 def _script_uses_alarm() -> bool:
     """Whether the script handles or ignores SIGALRM, or has started a timer that is to end the process."""
     handler = signal.getsignal(signal.SIGALRM)
@@ -156,7 +152,8 @@ class SignalCatcher:
             if not _script_uses_alarm():
                 watched += list_time_limit_signals()
             if self.keeps_handlers:
-                watched = list(filter(_has_default_handler, watched))
+                defaults = (signal.SIG_DFL, signal.default_int_handler, _ignore_copy, hold_signal)
+                watched = [number for number in watched if signal.getsignal(number) in defaults]
             self._native_handlers = {number: _save_native_handler(number) for number in watched}
             self._previous_handlers = {number: signal.signal(number, self._handle) for number in watched}
             self._parent_only = ParentOnly(self._give_up)

@@ -80,7 +80,7 @@ async def plan_validation_data(
         if data.sampler:
             if job.config.data_loading.classes is not None:
                 raise OptionsError(f"--classes and the {data.sampler.name} both choose what to validate on: drop one")
-            data.sampler.start(derive_seed(job.split_seed, SeedPurpose.SPLIT), 1)
+            data.sampler.start(derive_seed(job.seeds.split, SeedPurpose.SPLIT), 1)
         index = held_out or await count_dataset(transport, data, flag)
         if job.config.data_loading.classes is not None and held_out is None:
             index = await read_on_all(transport, partial(select_classes, data, index, job.config.data_loading.classes))
@@ -106,7 +106,7 @@ def _copy_reader(job: JobPlan) -> Data:
 
 
 def _plan_dataset_validation(job: JobPlan, data: DatasetData, index: SampleIndex) -> ValidationDataPlan:
-    seed = derive_seed(job.split_seed, SeedPurpose.SPLIT)
+    seed = derive_seed(job.seeds.split, SeedPurpose.SPLIT)
     if data.drop_last and job.request.search_val_batch:  # the largest searched size must not leave all trials no batch
         data.batch_size = min(data.batch_size, max(1, index.samples))
     order = make_evaluation_order(data, index, seed)
@@ -216,7 +216,7 @@ async def plan_stored_split(
         if given is None and provenance is not None and "split" not in provenance:
             LOG.warning(
                 "--train-split: the weights do not store their split, so samples that were trained on are scored "
-                "unless --train-split and --seed, now %d, are those of the training", job.split_seed,
+                "unless --train-split and --seed, now %d, are those of the training", job.seeds.split,
             )  # fmt: skip
         return provenance
 

@@ -173,7 +173,7 @@ async def plan_generator(
 
 async def _reject_own_shards(transport: Transport, job: JobPlan, fault: str) -> None:
     """Raise NeedsDownpour on every rank, or an OptionsError if the user has asked for split batches."""
-    if job.is_mode_open:
+    if job.algo.is_mode_open:
         raise NeedsDownpour("training data that differ between the workers")
     await run_on_all(transport, partial(refuse, OWN_SHARDS, fault=fault))
 
@@ -625,7 +625,7 @@ async def plan_generator_validation(
         refuse_unread_files(job, data)
 
     draws = await run_on_all(transport, lambda: transport.rank == 0 and has_random_draws(require_batch))
-    seed = derive_seed(job.split_seed, SeedPurpose.SPLIT)
+    seed = derive_seed(job.seeds.split, SeedPurpose.SPLIT)
     epoch_seed = (lambda _: seed) if draws else None
     watcher = None
     if epoch_samples and has_own_count(data):

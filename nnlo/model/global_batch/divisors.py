@@ -8,7 +8,7 @@ validation and in compiled code, a `DivisorRecorder` computes the divisor from t
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -85,9 +85,7 @@ class DivisorRecorder(TorchFunctionMode):
         """As `read_divisor`."""
         return _add_up(self._terms)
 
-    def __torch_function__(
-        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
-    ) -> Any:
+    def __torch_function__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
         if func is F.cross_entropy or func is F.nll_loss:
             may_be_loss = result.requires_grad if self._trains else not is_in_func_transform(result)

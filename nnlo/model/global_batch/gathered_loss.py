@@ -8,7 +8,6 @@ directly, such as weights for a penalty, have their whole gradient on every work
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -133,11 +132,6 @@ def join_result(loss: Loss, result: StepResult, samples: int, parts: Parts, pads
     if criterion := joined.criterion:
         return result._replace(loss=criterion.function(*criterion.arguments))
     return joined._replace(loss=loss(joined.output, joined.labels))
-
-
-def describe_shapes(tensors: Sequence[Tensor]) -> str:
-    """Return the tensors' shapes as comma-separated text, for an error message."""
-    return ", ".join(str(tuple(tensor.shape)) for tensor in tensors)
 
 
 def _pad_like(own: Tensor, received: Tensor, at_start: bool) -> Tensor:

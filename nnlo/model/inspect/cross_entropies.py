@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import torch.nn.functional as F
@@ -45,9 +45,7 @@ class TargetRecorder(TorchFunctionMode):
         """The class numbers of each call, with `IGNORED_LABEL` for those that it ignores."""
         return [call.target.masked_fill(call.target == call.ignore_index, IGNORED_LABEL) for call in self.calls]
 
-    def __torch_function__(
-        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
-    ) -> Any:
+    def __torch_function__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         result = func(*args, **kwargs)
         has_class_numbers = func in (F.cross_entropy, F.nll_loss) and not args[1].is_floating_point()

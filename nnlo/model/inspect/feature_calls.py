@@ -5,7 +5,7 @@ Only then does nnlo know what the model takes: it can predict without the step, 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from operator import is_
 from typing import Any
@@ -103,9 +103,7 @@ class LabelWatcher(TorchFunctionMode):
             entered.enter_context(self)
             yield
 
-    def __torch_function__(
-        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
-    ) -> Any:
+    def __torch_function__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         labels = self._labels
         is_loss = not torch.compiler.is_compiling() and func in _LOSSES
         if is_loss and labels is not None and args[1].numel() == labels.numel():

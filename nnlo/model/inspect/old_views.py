@@ -7,7 +7,7 @@ it does not list what `gc.freeze` has frozen.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
@@ -62,9 +62,7 @@ class OldViews(TorchFunctionMode):
         """
         return len(self._used) > 0
 
-    def __torch_function__(
-        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
-    ) -> Any:
+    def __torch_function__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         result = func(*args, **kwargs or {})
         if torch.compiler.is_compiling() or not list_tensor_values([result]):
             return result

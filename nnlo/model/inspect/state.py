@@ -331,9 +331,7 @@ class WriteRecorder(TorchFunctionMode):
             if _address(tensor.memory):
                 self._by_storage.setdefault(tensor.memory.untyped_storage().data_ptr(), []).append(tensor)
 
-    def __torch_function__(
-        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
-    ) -> Any:
+    def __torch_function__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if not torch.compiler.is_compiling():
             name = getattr(func, "__name__", "")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -67,9 +67,7 @@ class WithoutNoise(TorchFunctionMode):
         """Whether anything with a gradient has been computed in less than float32."""
         return self.epsilon > torch.finfo(torch.float32).eps
 
-    def __torch_function__(
-        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
-    ) -> Any:
+    def __torch_function__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         args = list(args)
         kwargs = dict(kwargs or {})
         name = getattr(func, "__name__", "")

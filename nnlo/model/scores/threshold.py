@@ -10,7 +10,7 @@ to 16 sets of random weights, once for training and once for validation. Outputs
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -47,9 +47,7 @@ class OutputKindRecorder(TorchFunctionMode):
         super().__init__()
         self._kinds: WeakKeyDictionary[torch.UntypedStorage, str] = WeakKeyDictionary()
 
-    def __torch_function__(
-        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
-    ) -> Any:
+    def __torch_function__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
         name = getattr(func, "__name__", "")
         with suppress(RuntimeError):  # sparse tensors, and those within torch.func's transforms, have no storage

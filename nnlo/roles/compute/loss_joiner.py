@@ -9,8 +9,9 @@ from torch import OutOfMemoryError, Tensor
 
 from nnlo.errors import TrainingError, describe_error
 from nnlo.model.batch_step import StepResult
-from nnlo.model.global_batch.gathered_loss import LossRule, describe_shapes, join_result, list_loss_rows
+from nnlo.model.global_batch.gathered_loss import LossRule, join_result, list_loss_rows
 from nnlo.model.global_batch.token_padding import pad_parts
+from nnlo.model.labels import format_shapes
 from nnlo.model.losses import Loss
 from nnlo.tensors.gather.rows import Parts
 
@@ -25,7 +26,7 @@ def describe_unequal_parts(own: Sequence[Tensor], rule: LossRule) -> str:
     """Why the parts of a batch were not joined, of which this worker has the tensors `own`, and the cures."""
     collate_whole = "" if rule.has_sample_sizes else "give --collate-whole (collate_whole=True), or "
     return (
-        f"the workers' tensors differ in more than their first axis, here {describe_shapes(own)}: if a collate_fn pads "
+        f"the workers' tensors differ in more than their first axis, here {format_shapes(own)}: if a collate_fn pads "
         f"them, {collate_whole}{FOR_TOKENS}; if they belong to single samples, put them in an nnlo.PerSample"
     )
 
@@ -73,7 +74,7 @@ class LossJoiner:
             self.parts = pad_parts(self.parts, rule.ignored_label, rule.compared_inputs, rule.pads_at_start)
         if self.parts is None:
             self._give_up(
-                f"the tensors of the global batch are too large, here {describe_shapes(list_loss_rows(result))}: give "
+                f"the tensors of the global batch are too large, here {format_shapes(list_loss_rows(result))}: give "
                 "--gather-loss (gather_loss=True) to join them all the same"
             )
         if not self.parts.can_join:

@@ -198,31 +198,16 @@ class JobPlan(FindingHolder):
         return self.seeds.training
 
     @property
-    def split_seed(self) -> int:
-        """The seed that divides the samples."""
-        return self.seeds.split
-
-    @property
     def held_out_seed(self) -> int:
         """The seed by which `train_split` holds out samples. A seed of the weights or of the search comes first."""
         seed: int | None = self.earlier_split.get("held_out_seed", self.request.search_split_seed)
-        return self.split_seed if seed is None else seed
-
-    @property
-    def is_mode_open(self) -> bool:
-        """Whether the workers share each batch only by default, so that the set-up may still choose Downpour."""
-        return self.algo.is_mode_open
+        return self.seeds.split if seed is None else seed
 
     @property
     def has_master(self) -> bool:
         """Whether the log marks the lines of rank 0 with "master", and not with "rank"."""
         ranks = self.config.ranks
         return self.has_server or self.config.splits_by_mode or (bool(ranks.split_batches) and not ranks.master_trains)
-
-    @property
-    def downpour_reason(self) -> str:
-        """What has named Downpour, for the log; "" unless the mode was left to nnlo."""
-        return self.algo.downpour_reason
 
     @property
     def has_server(self) -> bool:
@@ -269,7 +254,7 @@ class JobPlan(FindingHolder):
     @property
     def splitting_advice(self) -> str:
         """How a message tells the user to turn on split batches. They are the default, except in a custom loop."""
-        reason = self.downpour_reason or f"--mode {self.algo.mode}"
+        reason = self.algo.downpour_reason or f"--mode {self.algo.mode}"
         if not (self.kind.has_dataset and reason.startswith("--")):  # a reason may also be data or a stored run
             return "give --split-batches"
         obstacles = filter(self.config.facts.get, ("--synchronous", "--n-servers", "--n-masters", "--n-processes"))

@@ -19,7 +19,8 @@ from nnlo.cli.training import command
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.manager.setup.scale import fit_scale, warn_of_few_batches
-from nnlo.model import ModelSource, load_model
+from nnlo.model import load_model
+from nnlo.model.source import ModelSource
 from nnlo.optim import Schedule
 from nnlo.resolve.training import ResolvedConfig, build_manager
 from nnlo.training.plan.job_plan import JobPlan

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from nnlo import Algo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError, TrainingError
-from nnlo.model import GradientStep, ScaledStep, check_amp, get_amp, get_loss
-from nnlo.model.precision import GROWTH_INTERVAL, INITIAL_SCALE
+from nnlo.model import GradientStep, check_amp, get_amp, get_loss
+from nnlo.model.precision import GROWTH_INTERVAL, INITIAL_SCALE, ScaledStep
 from tests.support.jobs import Rows, labelled, train_here
 
 CE = get_loss("sparse_categorical_crossentropy")

@@ -5,7 +5,8 @@ import torch
 from torch import nn
 
 from nnlo.loop.optimizers import LoopOptimizer
-from nnlo.optim import NO_CLIP, ParameterGroup
+from nnlo.optim import ParameterGroup
+from nnlo.optim.clip import NO_CLIP
 from nnlo.optim.flat_optimizer import can_share_state
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.optimizer_set import OptimizerSet

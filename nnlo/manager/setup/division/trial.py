@@ -30,8 +30,8 @@ from nnlo.manager.setup.division.samples import TrialSamples
 from nnlo.manager.setup.division.variables import GLOBAL_DRAWS, mark_variables
 from nnlo.manager.setup.non_finite import replace_spoiling_values
 from nnlo.manager.setup.reachable import SavedMembers, find_iterator, list_generators, list_reachable
-from nnlo.model.global_batch.gathered_loss import describe_shapes
 from nnlo.model.inspect.state import SavedState
+from nnlo.model.labels import format_shapes
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.sync_norm import list_norms
 from nnlo.runtime.rng import fingerprint_rng, isolated_rng
@@ -285,7 +285,7 @@ def _raise_if_obstacle(error: Exception, whole: WholePass) -> None:
     is_filled = all(tensor.filled == len(tensor.rows) for tensor in tensors)
     has_no_rows = isinstance(error, UnequalRowsError) and not error.has_rows
     if has_no_rows or (isinstance(error, UntestableError) and not is_filled):
-        shapes = describe_shapes([tensor.rows for tensor in tensors])
+        shapes = format_shapes([tensor.rows for tensor in tensors])
         has_lists = whole.recording.joining is not None
         raise _JoinError(Relation.UNKNOWN, f"the tensors of a batch cannot be joined by rows: {shapes}", has_lists)
     if not isinstance(error, (UntestableError, UnequalRowsError, torch.OutOfMemoryError)):
