@@ -85,6 +85,7 @@ def fingerprint(
     algorithm = job.algorithm
     classes = job.config.data_loading.classes or "all"
     has_own_order = job.config.facts[OWN_ORDER] or job.earlier.has_unseeded_order
+    has_seeded_batches = isinstance(job.data, PyDatasetData) and not job.earlier.has_unseeded_order
     may_gather_loss = not job.kind.own_loss and (job.divides_batches or job.data.is_full_batch)
     return {
         **_codec_fingerprint(algorithm.codec, "compress"),
@@ -112,9 +113,7 @@ def fingerprint(
         # A stream that makes its own batches has no setting to agree with, and its first batch may vary.
         "batch": 1 if job.data.awaits_batch_size and not job.data.is_full_batch else job.data.requested_batch,
         **({"in_order": True} if job.config.keeps_order and not has_own_order else {}),
-        **(
-            {SEEDED_BATCHES: True} if isinstance(job.data, PyDatasetData) and not job.earlier.has_unseeded_order else {}
-        ),
+        **({SEEDED_BATCHES: True} if has_seeded_batches else {}),
         # A full-batch step is a whole epoch, whose micro-batches may get another size.
         "grain": ANY if job.data.is_full_batch else data.batches_per_assignment,
         **job.seeds.recorded(),
@@ -150,7 +149,8 @@ def check_fingerprint(
     saved = {**dict.fromkeys(("sharded", "split_batches", "in_order", "drop_last", "cycle_data"), False), **saved}
     # A fingerprint has the algorithm, and the user knows the mode.
     saved, current = ({**one, "mode": SPLIT_MODE} if one.get("split_batches") else one for one in (saved, current))
-    if "left_out" in current and "left_out" not in saved and _has_other_files(saved, current):
+    other_files = (current[name] not in (saved.get(name, current[name]), ANY) for name in ("files", "samples"))
+    if "left_out" in current and "left_out" not in saved and any(other_files):
         raise OptionsError(
             f"--restore {base}: the saved run had other training files than this run, which leaves out "
             f"{current['left_out']} since that is validated, tested or the source of a virtual dataset: train without "
@@ -178,10 +178,6 @@ def check_fingerprint(
     if not has_same_files:
         differences.append(OTHER_FILES)
     return differences
-
-
-def _has_other_files(saved: Mapping[str, Any], current: Mapping[str, Any]) -> bool:
-    return any(current[name] not in (saved.get(name, current[name]), ANY) for name in ("files", "samples"))
 
 
 def _has_rebatched(saved: Mapping[str, Any], current: Mapping[str, Any]) -> bool:

@@ -230,8 +230,11 @@ class CheckpointDraft:
             self.write(json.dumps(envelope).encode())
             self._attempt(self._close, is_repeatable=False)
             self._sync([self.folder / MANIFEST_FILE, self.folder])
-            if self.error is None and self.has_met_full_disk:
-                self._read_back()
+            if self.error is None and self.has_met_full_disk:  # on NFS, a write's error may be that of earlier data
+                try:
+                    _open_verified(self.folder)
+                except DataError:
+                    self.error = _describe_write_error(self._base, "the full disk has lost a part of the checkpoint")
             self._attempt(partial(os.rename, self.folder, self._base / name))
             self._sync([self._base])
         finally:
@@ -244,13 +247,6 @@ class CheckpointDraft:
     def _sync(self, paths: Iterable[Path]) -> None:
         for path in paths:
             self._attempt(partial(fsync_path, path), is_repeatable=False)
-
-    def _read_back(self) -> None:
-        """Fail unless the files are intact. On NFS, the error of a write may be that of data written before it."""
-        try:
-            SavedCheckpoint(self.folder).verify()
-        except DataError:
-            self.error = _describe_write_error(self._base, "the full disk has lost a part of the checkpoint")
 
     def discard(self) -> None:
         """Delete the checkpoint unless it is finished."""
@@ -439,7 +435,7 @@ class SavedCheckpoint:
         digest = hashlib.sha256()
         crc = self._read_pieces(name, digest.update)
         if digest.hexdigest() != self.manifest["files"][name]["sha256"]:
-            raise self._damage_error(name)
+            raise _damage_error(self.folder / name)
         self._verified_crcs[name] = crc
 
     def read(self, name: str, consume: Callable[[bytes], object]) -> None:
@@ -447,7 +443,7 @@ class SavedCheckpoint:
         if name not in self._verified_crcs:
             self._verify_file(name)
         if self._read_pieces(name, consume) != self._verified_crcs[name]:
-            raise self._damage_error(name)
+            raise _damage_error(self.folder / name)
 
     def _read_pieces(self, name: str, consume: Callable[[bytes], object]) -> int:
         """Pass on a file, and return its CRC. Raises DataError if it has another size or cannot be read."""
@@ -471,11 +467,8 @@ class SavedCheckpoint:
         except OSError as error:
             raise DataError(f"{self.folder / name}: cannot read ({error.strerror})") from None
         if left or is_longer:
-            raise self._damage_error(name)
+            raise _damage_error(self.folder / name)
         return crc
-
-    def _damage_error(self, name: str) -> DataError:
-        return DataError(f"{self.folder / name}: damaged: it is not as it was written")
 
     def read_bytes(self, name: str) -> bytes:
         """The content of a file. Raises DataError if it is damaged or cannot be read."""
@@ -499,6 +492,10 @@ def worker_file(number: int | str) -> str:
     return f"worker-{number}.safetensors"
 
 
+def _damage_error(path: Path) -> DataError:
+    return DataError(f"{path}: damaged: it is not as it was written")
+
+
 def _read_manifest(folder: Path) -> dict[str, Any]:
     path = folder / MANIFEST_FILE
     try:
@@ -511,7 +508,7 @@ def _read_manifest(folder: Path) -> dict[str, Any]:
     except OSError as error:
         raise DataError(f"{path}: cannot read ({error.strerror})") from None
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
-        raise DataError(f"{path}: damaged: it is not as it was written") from None
+        raise _damage_error(path) from None
     if not isinstance(content, dict) or content.get("format") not in (1, FORMAT, SHARDED_FORMAT):
         raise DataError(f"{folder}: a checkpoint of another version: use the nnlo of its run")
     return content

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import asdict, replace
 from functools import partial
@@ -42,16 +42,22 @@ _COUNTS = ("stretches", "reads", "window", "shards")
 _SWITCHES = ("aligned", "redraws")
 
 
+def _read_latest(source: Path | None, read: Callable[[SavedCheckpoint], dict[str, Any]]) -> dict[str, Any] | None:
+    """What `read` finds in the latest checkpoint of `source` that is intact enough for it; None if there is none."""
+    for folder in reversed(list_checkpoints(source) if source else []):
+        with suppress_bad_file(folder), suppress(KeyError, TypeError, ValueError):
+            return read(SavedCheckpoint(folder))
+    return None
+
+
 def earlier_fingerprint(source: Path | None, replay: Path | None) -> dict[str, Any] | None:
     """The fingerprint of the run that a job resumes from `source` or repeats from `replay`.
 
     It is None if there is no such run, or it cannot be read. What is wrong with a checkpoint or a record is reported
     when it is loaded.
     """
-    folders = list_checkpoints(source) if source else []
-    for folder in reversed(folders):
-        with suppress_bad_file(folder), suppress(KeyError, TypeError, ValueError):
-            return SavedCheckpoint(folder).fingerprint
+    if (stored := _read_latest(source, lambda saved: saved.fingerprint)) is not None:
+        return stored
     if replay:
         with suppress_bad_file(replay):
             return read_recorded_run(replay).job_info
@@ -60,10 +66,8 @@ def earlier_fingerprint(source: Path | None, replay: Path | None) -> dict[str, A
 
 def has_trained_on_rank_zero(source: Path | None, replay: Path | None) -> bool | None:
     """Whether rank 0 was a worker in the run of `earlier_fingerprint`; None if that finds no run."""
-    folders = list_checkpoints(source) if source else []
-    for folder in reversed(folders):
-        with suppress_bad_file(folder), suppress(KeyError, TypeError, ValueError):
-            return "processes" in SavedCheckpoint(folder).read_tree(RECORD_FILE)["history"]
+    if (history := _read_latest(source, lambda saved: dict(saved.read_tree(RECORD_FILE)["history"]))) is not None:
+        return "processes" in history
     recorded = earlier_fingerprint(None, replay)
     return None if recorded is None else bool(recorded.get("master_trains"))
 
@@ -134,7 +138,7 @@ async def take_over_constants(transport: Transport, job: JobPlan, module: nn.Mod
     source = job.config.checkpoints.source
     if source is None:
         return None
-    stored = await run_and_broadcast(transport, partial(_describe_constants, source))
+    stored = await run_and_broadcast(transport, partial(_read_latest, source, describe_constants))
     if not stored:
         return None
     differing = await all_gather_object(transport, find_other_constants(module, stored))
@@ -146,13 +150,6 @@ async def take_over_constants(transport: Transport, job: JobPlan, module: nn.Mod
             fix = "to change a setting of the loss on a resume, keep it in a plain attribute"
             LOG.warning("--restore: the loss's buffer '%s' gets the saved run's values back: %s", of_loss[0], fix)
     return str(stored["shapes"])
-
-
-def _describe_constants(source: Path) -> dict[str, Any]:
-    for folder in reversed(list_checkpoints(source)):
-        with suppress_bad_file(folder):
-            return describe_constants(SavedCheckpoint(folder))
-    return {}
 
 
 def _read_constants(source: Path, names: Collection[str]) -> dict[str, torch.Tensor]:

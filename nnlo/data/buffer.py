@@ -170,18 +170,14 @@ class ShuffleBuffer:
         self._cache.move_to_end(window)
         return self._cache[window]
 
-    def preload(self, upcoming: Iterable[int], keep: Collection[int] = ()) -> None:
-        """Start to read the next windows of `upcoming`, as many as `data` preloads, not counting those in use.
-
-        In use are the window that was requested last and those to `keep`.
-        """
+    def preload(self, upcoming: Iterable[int]) -> None:
+        """Start to read the next windows of `upcoming`, as many as `data` preloads, beside the last requested one."""
         last = next(reversed(self._cache), None)
-        in_use = {last, *keep}
-        ahead = (window for window in upcoming if window not in in_use)
+        ahead = (window for window in upcoming if window != last)
         self._expected = list(islice(ahead, self._data.preloading * self._streams))
         for window in self._expected:
             if window not in self._cache:
-                self.start_reading(window, {*in_use, *self._expected})
+                self.start_reading(window, {last, *self._expected})
         if last is not None:
             self._cache.move_to_end(last)
 

@@ -106,13 +106,9 @@ class CacheSettings:
 
     def paths(self, names: Iterable[str], run: str) -> dict[str, str]:
         """The path of each file's copy in the run named `run`; numbers keep files of the same name apart."""
-        distinct = enumerate(dict.fromkeys(names))
-        return {name: os.path.join(self.folder, PREFIX + run, f"{i:06}-{_short_name(name)}") for i, name in distinct}
-
-
-def _short_name(name: str) -> str:
-    """The last part of a path or URL, of which only the end is kept if it is very long."""
-    return name.rstrip("/").rpartition("/")[2][-_MAX_NAME_LENGTH:]
+        endings = {name: name.rstrip("/").rpartition("/")[2][-_MAX_NAME_LENGTH:] for name in names}
+        folder = os.path.join(self.folder, PREFIX + run)
+        return {name: os.path.join(folder, f"{i:06}-{ending}") for i, (name, ending) in enumerate(endings.items())}
 
 
 class RunFolder:

@@ -102,9 +102,11 @@ class CheckReport:
         for array in arrays:
             storage_dtype(array.dtype, torch.float32)
         if not self.values:
-            forms = [f"{name} {describe_form([array])}" for name, array in zip(_array_names(x, y), arrays, strict=True)]
             self.form = describe_form(arrays)
-            self.values = [ArrayStats(text) for text in forms]
+            for letter, side in (("x", x), ("y", y)):
+                for i, array in enumerate(as_list(side)):
+                    name = f"{letter}[{i}]" if isinstance(side, (list, tuple)) else letter
+                    self.values.append(ArrayStats(f"{name} {describe_form([array])}"))
         if self.form != describe_form(arrays):
             raise DataError(f"{self.name}: samples of form {describe_form(arrays)} after samples of form {self.form}")
         for i, (values, array) in enumerate(zip(self.values, arrays, strict=True)):
@@ -120,16 +122,6 @@ class CheckReport:
     @property
     def has_errors(self) -> bool:
         return bool(self.fault or self.misfit) or any(values.first_bad is not None for values in self.values)
-
-
-def _array_names(x: Arrays, y: Arrays) -> list[str]:
-    """Names for the arrays of a batch: x and y, or x[0], x[1] and so on for a list."""
-    sides = {"x": x, "y": y}
-    return [
-        f"{side}[{i}]" if isinstance(arrays, (list, tuple)) else side
-        for side, arrays in sides.items()
-        for i in range(len(as_list(arrays)))
-    ]
 
 
 def check_file(

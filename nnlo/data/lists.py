@@ -77,16 +77,9 @@ def _iterate_files(path: str | Path, flag: str) -> Iterator[str]:
             if file not in seen:
                 seen.add(file)
                 yield file
-    except TextError as error:
-        raise DataError(f"{flag} {_shorten(path)}: {error.describe(_FIX)}") from None
-    except OptionsError as error:
-        raise DataError(f"{flag} {_shorten(path)}: {error}") from None
-
-
-def _shorten(path: str | Path) -> str:
-    """A shell's expansion of a glob can name thousands of files."""
-    text = str(path)
-    return text if len(text) <= 500 else f"{text[:500]}..."
+    except (TextError, OptionsError) as error:
+        shown = path if len(str(path)) <= 500 else f"{str(path)[:500]}..."  # a shell may expand a glob to thousands
+        raise DataError(f"{flag} {shown}: {error.describe(_FIX) if isinstance(error, TextError) else error}") from None
 
 
 def _is_list(name: str) -> bool:

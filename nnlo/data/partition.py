@@ -48,7 +48,11 @@ class SampleSubset(SampleIndex):
     @classmethod
     def where(cls, whole: SampleIndex, mask: NDArray[np.bool_]) -> SampleSubset:
         """The samples for which `mask`, shape (samples,), is true."""
-        return cls.within(whole, [_true_runs(mask[begin:end]) for begin, end in pairwise((0, *whole.ends))])
+        runs = []
+        for begin, end in pairwise((0, *whole.ends)):
+            edges = np.flatnonzero(np.diff(mask[begin:end], prepend=False, append=False)).tolist()
+            runs.append(list(zip(edges[::2], edges[1::2], strict=True)))
+        return cls.within(whole, runs)
 
     def spans(self, file_number: int) -> list[Span]:
         return _find_rows(self.whole, file_number, self.chosen[file_number])
@@ -100,12 +104,6 @@ def find_stream(held_out: SampleIndex, file_number: int) -> int:
     """The `FileSplit.stream` by which these samples of a file were held out. A dataset has only the stream 0."""
     split = held_out.subset if isinstance(held_out, _RestrictedSplit) else held_out
     return split.numbers[file_number] if isinstance(split, SplitSet) else 0
-
-
-def _true_runs(mask: NDArray[np.bool_]) -> list[Span]:
-    """The spans [low, high) in which `mask` is true, in order."""
-    edges = np.flatnonzero(np.diff(np.concatenate(([False], mask, [False])).astype(np.int8)))
-    return list(zip(edges[::2].tolist(), edges[1::2].tolist(), strict=True))
 
 
 def read_classes(data: Data, index: SampleIndex, flag: str, samples: Span | None = None) -> Classes:

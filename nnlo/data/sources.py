@@ -207,11 +207,13 @@ def check_batching(source: Any, data: Data, name: str, is_batch_chosen: bool) ->
         if name != "val_data" and not data.is_full_batch:
             return f"--batch {data.batch_size} replaces the batch_size {source.batch_size} of {name}: give only one"
         return ""
-    if isinstance(source, IterableDataset) and not is_batch_chosen and _may_yield_batches(source):
-        return (
-            f"nnlo stacks the items of {name} ({type(source).__name__}) as samples: if they are batches, give "
-            f"DataLoader({name}, batch_size=None); else give --batch"
-        )
+    if isinstance(source, IterableDataset) and not is_batch_chosen:
+        is_batched = ends_in_batches(source)
+        if is_batched or (is_batched is None and is_web_loader(source)):  # a `WebLoader` need not tell
+            return (
+                f"nnlo stacks the items of {name} ({type(source).__name__}) as samples: if they are batches, give "
+                f"DataLoader({name}, batch_size=None); else give --batch"
+            )
     if not isinstance(source, list) or not source or holds_arrays(source) or not _looks_like_batch(source[0]):
         return ""
     message = (
@@ -222,12 +224,6 @@ def check_batching(source: Any, data: Data, name: str, is_batch_chosen: bool) ->
     if is_collated and not is_batch_chosen:
         raise OptionsError(message)
     return message if is_collated or not is_batch_chosen else ""
-
-
-def _may_yield_batches(stream: IterableDataset[Any]) -> bool:
-    """Whether a stream is a pipeline of webdataset that ends in batches, or a `WebLoader` that does not tell."""
-    is_batched = ends_in_batches(stream)
-    return is_web_loader(stream) if is_batched is None else is_batched
 
 
 def _looks_like_batch(item: Any) -> bool:

@@ -226,8 +226,9 @@ class KerasCallbacks(ScoreKeeper):
         return any(metric.startswith("val_") for metric in _describe_rule(callback).metrics)
 
     def _end_epoch_of(self, callback: Any, epoch: int, logs: Logs) -> None:
-        if is_keras(callback, "CSVLogger"):
-            callback.on_epoch_end(epoch, self._drop_aliases(logs))
+        if is_keras(callback, "CSVLogger"):  # which gets each metric once, under Keras' name if it has several
+            distinct = {name: value for name, value in logs.items() if name.removeprefix("val_") not in self._aliases}
+            callback.on_epoch_end(epoch, distinct)
         elif self._gets_extra_score(callback, "ReduceLROnPlateau"):
             training_logs = {name: value for name, value in logs.items() if not name.startswith("val_")}
             with warnings.catch_warnings():  # Keras would say that the epoch has no such score
@@ -262,10 +263,6 @@ class KerasCallbacks(ScoreKeeper):
         """The loss and the metrics of an entry in the history, also under Keras' names."""
         selected = {key: value for key, value in logs.items() if key.startswith("val_") or key in self._names}
         return {alias: value for key, value in selected.items() for alias in _list_names(key)} | selected
-
-    def _drop_aliases(self, logs: Logs) -> Logs:
-        """The logs with each metric once, under Keras' name if it has several."""
-        return {name: value for name, value in logs.items() if name.removeprefix("val_") not in self._aliases}
 
     def _call(self, hook: str, *arguments: Any) -> None:
         if self._final_state is not None and hook != "on_train_end":

@@ -17,6 +17,7 @@ from nnlo.model.metrics import METRICS
 
 #: Keras' names of metrics whose second name in the history is not among the aliases of `METRICS`.
 _SHORT_NAMES = {"categorical_accuracy": "acc", "sparse_categorical_accuracy": "acc", "f1_score": "f1"}
+_MODES = {"up": "max", "down": "min"}
 
 
 class KerasMetrics(MetricTracker):
@@ -55,7 +56,8 @@ class KerasMetrics(MetricTracker):
         repeated = {name: m for name, m in self._metrics.items() if name not in own}
         own_results = _read_results(own)
         self.aliases = tuple(name for name in _read_results(repeated) if name not in own_results)
-        self.modes = {name: _find_mode(name, metric) for name, metric in self._metrics.items()}
+        self.modes = {name: _MODES.get(getattr(metric, "_direction", "")) for name, metric in self._metrics.items()}
+        self.modes |= {name: "min" for name in self._metrics if name.endswith("loss")}
         self.modes |= {name: "max" for name, metric in self._metrics.items() if metric is self.accuracy}
         self.reset()
 
@@ -125,7 +127,3 @@ def _read_results(metrics: Mapping[str, Any]) -> dict[str, float]:
             if len(numbers) > 1:
                 results |= {f"{key}_{position}": float(number) for position, number in enumerate(numbers)}
     return results
-
-
-def _find_mode(name: str, metric: Any) -> str | None:
-    return "min" if name.endswith("loss") else {"up": "max", "down": "min"}.get(getattr(metric, "_direction", ""))

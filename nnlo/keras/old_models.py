@@ -8,6 +8,7 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from nnlo.errors import OptionsError, describe_error
@@ -71,12 +72,12 @@ def code_error(name: str) -> OptionsError:
     return OptionsError(f"layer '{name}' is a Lambda that holds code, which is not run: build the model in a .py file")
 
 
+@dataclass(eq=False)
 class OldModelReader:
     """Creates the layers of a JSON document, and calls them as it says."""
 
-    def __init__(self, keras: Any, custom_objects: Mapping[str, Any]) -> None:
-        self._keras = keras
-        self._custom = custom_objects
+    keras: Any
+    custom: Mapping[str, Any]
 
     def read(self, entry: Config) -> Any:
         """The model or layer of an entry with "class_name" and "config". Raises OptionsError."""
@@ -95,15 +96,15 @@ class OldModelReader:
             raise OptionsError(f"layer '{name}' ({kind}): {describe_error(error)}") from error
 
     def _read_layer(self, kind: str, name: str, config: Config) -> Any:
-        layers = self._keras.layers
+        layers = self.keras.layers
         config.pop("batch_input_shape", None)
-        if custom := self._custom.get(kind) or self._keras.saving.get_registered_object(kind):
+        if custom := self.custom.get(kind) or self.keras.saving.get_registered_object(kind):
             return custom.from_config(config)
         if kind == "Lambda":
-            if not isinstance(config["function"], str) or config["function"] not in self._custom:
+            if not isinstance(config["function"], str) or config["function"] not in self.custom:
                 raise code_error(name)
             return layers.Lambda(
-                self._custom[config["function"]], arguments=config.get("arguments"), name=config["name"]
+                self.custom[config["function"]], arguments=config.get("arguments"), name=config["name"]
             )
         if kind in _TENSORFLOW_LAYERS:
             raise OptionsError(f"layer '{name}' is a {kind}, an operation of TensorFlow: build the model in a .py file")
@@ -113,19 +114,20 @@ class OldModelReader:
             return self._read_merge(name, config)
         if kind == "TimeDistributedDense":  # a Dense layer acts on the last axis
             kind = "Dense"
-        cls = getattr(layers, _rename_class(kind), None)
+        renamed = re.sub(r"^(Atrous)?Convolution(?=\dD)", "Conv", kind)
+        cls = getattr(layers, renamed.replace("BatchNormalizationV1", "BatchNormalization"), None)
         if not isinstance(cls, type):
             raise unknown_class_error(kind, f"layer '{name}': ")
         if isinstance(config.get("activation"), dict) and hasattr(layers, config["activation"]["class_name"]):
             config["activation"] = self.read(config["activation"])
         inner = {key: config.pop(key) for key in _INNER_LAYERS if config.get(key)}
-        arguments = _upgrade_config(self._keras, cls, config)
+        arguments = _upgrade_config(self.keras, cls, config)
         for key, value in inner.items():
             arguments[key] = [self.read(item) for item in value] if isinstance(value, list) else self.read(value)
         return cls(**arguments)
 
     def _read_merge(self, name: str, config: Config) -> Any:
-        layers = self._keras.layers
+        layers = self.keras.layers
         mode = config["mode"]
         if mode == "concat":
             return layers.Concatenate(config["concat_axis"], name=config["name"])
@@ -146,7 +148,7 @@ class OldModelReader:
         is_input = entry["class_name"] == "InputLayer"
         dtype = config.get("input_dtype") or (config.get("dtype") if is_input else None)
         shape = shape["items"] if isinstance(shape, dict) else shape
-        return self._keras.Input(shape[1:], dtype=dtype, name=_valid_name(config["name"]) if is_input else None)
+        return self.keras.Input(shape[1:], dtype=dtype, name=_valid_name(config["name"]) if is_input else None)
 
     def _read_sequential(self, config: Config | list[Config]) -> Any:
         entries = _layers_of(config)
@@ -154,16 +156,16 @@ class OldModelReader:
         layers = [self.read(entry) for entry in entries if entry["class_name"] != "InputLayer"]
         if entries[0]["class_name"] == "Merge":  # it holds the models whose outputs it merges
             branches = [self.read(entry) for entry in entries[0]["config"]["layers"]]
-            inputs = [[self._keras.Input(x.shape[1:], dtype=x.dtype) for x in branch.inputs] for branch in branches]
+            inputs = [[self.keras.Input(x.shape[1:], dtype=x.dtype) for x in branch.inputs] for branch in branches]
             x = [branch(_single(own)) for branch, own in zip(branches, inputs, strict=True)]
             for layer in layers:
                 x = layer(x)
-            return self._keras.Model([tensor for own in inputs for tensor in own], x)
+            return self.keras.Model([tensor for own in inputs for tensor in own], x)
         first = self._read_input(entries[0])
         if first is None and settings.get("build_input_shape"):
-            first = self._keras.Input(settings["build_input_shape"][1:])
+            first = self.keras.Input(settings["build_input_shape"][1:])
         name = _valid_name(settings["name"]) if settings.get("name") else None
-        return self._keras.Sequential(layers if first is None else [first, *layers], name=name)
+        return self.keras.Sequential(layers if first is None else [first, *layers], name=name)
 
     def _read_graph(self, config: Config) -> Any:
         entries = {entry["name"]: entry for entry in config["layers"]}
@@ -175,7 +177,7 @@ class OldModelReader:
                 outputs[name, 0] = [self._read_input(entry)]
                 continue
             layer = self.read(entry)
-            first = int(isinstance(layer, self._keras.Model) and (name, 0) not in used)  # node 0 was its own graph
+            first = int(isinstance(layer, self.keras.Model) and (name, 0) not in used)  # node 0 was its own graph
             pending += [(name, node, layer, call) for node, call in enumerate(entry["inbound_nodes"], first)]
         while pending:
             ready = next((item for item in pending if _has_inputs(item[3], outputs)), None)
@@ -186,11 +188,11 @@ class OldModelReader:
             keywords: Config = next((reference[3] for reference in _find_references(call) if len(reference) > 3), {})
             keywords = {key: _resolve(value, outputs) for key, value in keywords.items() if value is not None}
             x = _single(_resolve(call, outputs))
-            if isinstance(x, list) and isinstance(layer, (self._keras.layers.RNN, self._keras.layers.Bidirectional)):
+            if isinstance(x, list) and isinstance(layer, (self.keras.layers.RNN, self.keras.layers.Bidirectional)):
                 x, *keywords["initial_state"] = x
-            outputs[name, node] = self._keras.tree.flatten(layer(x, **keywords))
+            outputs[name, node] = self.keras.tree.flatten(layer(x, **keywords))
         inputs, results = (_single(_resolve(config[key], outputs)) for key in ("input_layers", "output_layers"))
-        return self._keras.Model(inputs, results, name=_valid_name(config.get("name", "model")))
+        return self.keras.Model(inputs, results, name=_valid_name(config.get("name", "model")))
 
 
 def _layers_of(sequential: Config | list[Config]) -> list[Config]:
@@ -232,11 +234,6 @@ def _resolve(value: Any, outputs: Mapping[tuple[str, int], list[Any]]) -> Any:
     if isinstance(value, dict):
         return {key: _resolve(item, outputs) for key, item in value.items()}
     return [_resolve(item, outputs) for item in value] if isinstance(value, list) else value
-
-
-def _rename_class(name: str) -> str:
-    """The name that a class of Keras 1 or 2 has in Keras 3."""
-    return re.sub(r"^(Atrous)?Convolution(?=\dD)", "Conv", name).replace("BatchNormalizationV1", "BatchNormalization")
 
 
 def _upgrade_config(keras: Any, cls: type, config: Config) -> Config:

@@ -267,17 +267,16 @@ class DatasetInputs:
         self._data.close_files()
 
 
+@dataclass(eq=False)
 class _CountingCollate:
     """A user's `collate_fn` that notes the number of samples, which its batch need not show."""
 
+    function: Collate
     samples: int | None = None
-
-    def __init__(self, function: Collate) -> None:
-        self._function = function
 
     def __call__(self, samples: list[Any]) -> Any:
         self.samples = len(samples)
-        return self._function(samples)
+        return self.function(samples)
 
 
 def _read_in_order(loader: DataLoader[Any], batch: int) -> Data:

@@ -247,7 +247,7 @@ class Predictor:
     ) -> Iterator[tuple[Outputs, int]]:
         """Yield the outputs and the number of samples of each batch, and note the outputs that have other rows."""
         for whole, samples in self._cut(source.read(start, stop, batch, parameter_dtype(self.model))):
-            outputs = self._take_tensors(self._call(self._name_inputs(whole, source.members), device))
+            outputs = self._take_tensors(self._call(whole, source.members, device))
             if samples > 1:
                 self._row_shapes = _row_shapes({name: one for name, one in outputs.items() if one.ndim})
             elif any(tensor.shape[:1] != (1,) for tensor in outputs.values()):
@@ -269,14 +269,10 @@ class Predictor:
             for part, rows in take_micro_batches(whole, samples, self.micro_batch, layout):
                 yield part, rows.stop - rows.start
 
-    def _name_inputs(self, batch: Any, members: Sequence[str]) -> Any:
-        """The batch with a dict in place of inputs that go to `forward` by the names in `members`."""
+    def _call(self, batch: Any, members: Sequence[str], device: str) -> Any:
+        """The output for a batch, whose inputs may go to `forward` by the names in `members`."""
         if names := match_input_names(self.model, members, has_step=self.step is not None):
             batch = map_leaves(batch, lambda part: isinstance(part, Inputs), lambda x: dict(zip(names, x, strict=True)))
-        return batch
-
-    def _call(self, batch: Any, device: str) -> Any:
-        """The output for a batch."""
         source = self.sources[0]
         # Inputs that come as one array are no batch of the form that Lightning's hooks expect.
         is_batch = isinstance(source, DatasetInputs) and (source.is_loader or not isinstance(batch, Tensor))

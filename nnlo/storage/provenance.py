@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import ast
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from itertools import zip_longest
 from typing import Any, TypeAlias
 
@@ -76,10 +77,8 @@ def read_literals(params: Mapping[str, str]) -> dict[str, Any]:
     """The values of those results of `spell_value` that are literals."""
     values = {}
     for name, text in params.items():
-        try:
+        with suppress(ValueError, SyntaxError):
             values[name] = ast.literal_eval(text)
-        except (ValueError, SyntaxError):
-            continue
     return values
 
 

@@ -125,6 +125,7 @@ class ValidationLead:
                     await channel.send_tree(message)
 
 
+@dataclass(eq=False)
 class ValidationHelper:
     """A worker's end.
 
@@ -134,22 +135,17 @@ class ValidationHelper:
         attributes: Repeats what callbacks have set.
     """
 
-    def __init__(
-        self,
-        transport: Transport,
-        job: JobPlan,
-        context: RankContext,
-        flat: FlatModel,
-        spare: Tensor | None,
-        attributes: AttributeFollower,
-    ) -> None:
-        assert context.val_data is not None
-        self._channel = BlobChannel(transport, transport.peers[tags.MASTER], tag=tags.EVALUATION)
-        self._job = job
-        self._flat = flat
-        self._spare = spare
-        self._attributes = attributes
-        self._data = BatchFallback(context.val_data, context.layout.input_dtype, is_shared=True)
+    transport: Transport
+    job: JobPlan
+    context: RankContext
+    flat: FlatModel
+    spare: Tensor | None
+    attributes: AttributeFollower
+
+    def __post_init__(self) -> None:
+        assert self.context.val_data is not None
+        self._channel = BlobChannel(self.transport, self.transport.peers[tags.MASTER], tag=tags.EVALUATION)
+        self._data = BatchFallback(self.context.val_data, self.context.layout.input_dtype, is_shared=True)
 
     async def wait(self, transport: Transport, sources: Sequence[Waitable]) -> list[Waitable]:
         """Wait until one of `sources` is ready, and take part in any validation meanwhile. Raises PeerLost."""
@@ -160,12 +156,12 @@ class ValidationHelper:
             await self._validate(await self._channel.receive_tree("rank 0"))
 
     async def _validate(self, invitation: dict[str, Any]) -> None:
-        flat = self._flat
+        flat = self.flat
         module = flat.module
-        self._attributes.adopt_early(invitation["attributes"])
-        objective = (self._job.loss, self._job.metrics)
+        self.attributes.adopt_early(invitation["attributes"])
+        objective = (self.job.loss, self.job.metrics)
         loss, metrics = copy_objective(module, *objective) or objective
-        seed = derive_seed(self._job.seed, SeedPurpose.VALIDATION)
+        seed = derive_seed(self.job.seed, SeedPurpose.VALIDATION)
         counters = invitation["counters"].to(flat.vector.device)
         extra = invitation.get("extra")
         with self._keep_model(torch.empty_like(counters)), keep_state(module, ()) if extra else nullcontext():
@@ -184,10 +180,10 @@ class ValidationHelper:
     @contextmanager
     def _keep_model(self, counters: Tensor) -> Iterator[None]:
         """Undo what the body does to the model: even `eval()` may change weights, and workers must stay equal."""
-        flat = self._flat
+        flat = self.flat
         flat.gather(counters)
         buffers = flat.buffers.clone()
-        weights = flat.vector.clone() if self._spare is None else self._spare.copy_(flat.vector)
+        weights = flat.vector.clone() if self.spare is None else self.spare.copy_(flat.vector)
         memory = [(parameter, parameter.data) for parameter in flat.module.parameters()]
         exchanged = {slot.name for slot in (*flat.layout.buffers, *flat.layout.counters)}
         unsent = [one for name, one in named_buffers(flat.module).items() if name not in exchanged]

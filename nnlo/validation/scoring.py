@@ -110,7 +110,11 @@ class RankScoring:
             if self.transport.rank == 0:
                 return await self._lead(data)
             if self._computes:
-                await self._help(data)
+                channel = self._open_channel(0)
+                scorer = self._make_scorer()
+                if self._learns_from_step:  # no trial has shown which weights it writes to
+                    scorer.watch_next = self.state.watching
+                await serve_requests(channel, scorer, data)
             await raise_on_all(self.transport, None)
             return None
 
@@ -216,13 +220,6 @@ class RankScoring:
         if shared.obstacle:
             LOG.info("rank 0 evaluates alone, since %s", shared.obstacle)
         return results
-
-    async def _help(self, data: BatchFallback) -> None:
-        channel = self._open_channel(0)
-        scorer = self._make_scorer()
-        if self._learns_from_step:  # no trial has shown which weights it writes to
-            scorer.watch_next = self.state.watching
-        await serve_requests(channel, scorer, data)
 
 
 def read_first_batch(job: JobPlan, loader: BatchLoader) -> Batch:

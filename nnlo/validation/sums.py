@@ -54,13 +54,6 @@ _STATED_WEIGHTS = (BatchWeight.GIVEN, BatchWeight.TOKENS, BatchWeight.NEXT_TOKEN
 _Scoring = Callable[[list[int]], dict[str, float]]
 
 
-def _has_equal_batches(plan: ValidationDataPlan) -> bool:
-    """Return whether all batches are known to have one size, so that sums and means count alike."""
-    if plan.batches == 1:
-        return True
-    return bool(plan.source and plan.in_batches_of and plan.samples == plan.batches * plan.source.batch)
-
-
 def find_summed_scores(
     job: JobPlan, module: nn.Module, facts: StepFacts, plan: ValidationDataPlan, sample: ProbeBatch
 ) -> list[str]:
@@ -73,7 +66,9 @@ def find_summed_scores(
         return []
     loss = adapt_to_facts(job, facts).loss
     cutter = loss.step.micro_batching
-    if facts.weight in _STATED_WEIGHTS or (_has_equal_batches(plan) and not cutter):
+    are_full = plan.source and plan.in_batches_of and plan.samples == plan.batches * plan.source.batch
+    has_equal_batches = (plan.batches == 1 or are_full) and not cutter  # in which sums and means count alike
+    if facts.weight in _STATED_WEIGHTS or has_equal_batches:
         return []
     has_step = loss.step.function(validates=True) is not None
     gets_outputs = not has_step and bool(loss.step.reduction or not facts.gives_loss)

@@ -302,14 +302,12 @@ def _identify_files(job: JobPlan, data: Data, index: SampleIndex, most_read: int
         content = None
         if rows and number < most_read:
             content = contents[file] if file in contents else digest_file(reader, file, rows)
-        entry = {
-            "name": digest([os.path.basename(file)]),
-            "path": _digest_path(reader, file),
-            "content": content,
-            "rows": rows,
-            "classes": classes,
-        }
-        entries.append(entry)
+        path = None
+        if is_plain_h5(reader) or os.path.exists(file):  # a subclass may look up the same name in another folder
+            # With the name of the features, since a file may hold several sets of samples.
+            path = digest([os.path.abspath(file), getattr(reader, "features_name", None)])
+        name = digest([os.path.basename(file)])
+        entries.append({"name": name, "path": path, "content": content, "rows": rows, "classes": classes})
     return entries
 
 
@@ -356,13 +354,6 @@ def _digest_arrays(data: DatasetData) -> str | None:
         features, _ = split_batch(data.read_batch(rows))
         return _digest_features(features)
     return None
-
-
-def _digest_path(data: Data, file: str) -> str | None:
-    """With the name of the features, since a file may hold several sets of samples."""
-    if not (is_plain_h5(data) or os.path.exists(file)):  # a subclass may look up the same name in another folder
-        return None
-    return digest([os.path.abspath(file), getattr(data, "features_name", None)])
 
 
 def digest_file(data: Data, file: str, samples: int) -> str | None:

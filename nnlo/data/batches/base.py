@@ -54,12 +54,12 @@ class Submit(Protocol):
         """Queue `work`; returns a task with `ready` and `result()`."""
 
 
+@dataclass(eq=False)
 class PendingBatch:
     """A batch that is being read; it can be assembled without waiting once all its `sources` are ready."""
 
-    def __init__(self, sources: Sequence[Any], assemble: Callable[[], Batch | None]) -> None:
-        self.sources = sources
-        self._assemble = assemble
+    sources: Sequence[Any]
+    assemble: Callable[[], Batch | None]
 
     @property
     def is_assembled(self) -> bool:
@@ -69,7 +69,7 @@ class PendingBatch:
     @cached_property
     def batch(self) -> Batch | None:
         """The batch, assembled on first access; None past the epoch's end."""
-        return self._assemble()
+        return self.assemble()
 
 
 class BatchLoader(ABC):

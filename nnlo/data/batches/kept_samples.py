@@ -57,7 +57,8 @@ class SampleCounter:
             return present
         singles = collate_each()
         rows = count_samples(batch)
-        has_fewer_rows = rows < len(singles) and all(_is_one_row(one, batch) for one in singles)
+        are_single_rows = (count_samples(one) == 1 and differs_only_in_rows(batch, one) for one in singles)
+        has_fewer_rows = rows < len(singles) and all(are_single_rows)
         if has_fewer_rows and _has_rows_of(batch, singles):
             if not may_choose:
                 raise OptionsError(_DEPENDS_ON_BATCH.format(kept=rows, present=present, alone=len(singles)))
@@ -86,10 +87,6 @@ def _find_units(batch: Any, singles: list[Any], samples: int) -> dict[int, int]:
     """By their places, the lengths that all `singles` share, and that the batch has once for each of its `samples`."""
     columns = enumerate(zip(*map(list_lengths, [batch, *singles]), strict=False))
     return {place: own[0] for place, (total, *own) in columns if len(set(own)) == 1 and 0 < total == own[0] * samples}
-
-
-def _is_one_row(single: Any, batch: Any) -> bool:
-    return count_samples(single) == 1 and differs_only_in_rows(batch, single)
 
 
 def _has_rows_of(batch: Any, singles: list[Any]) -> bool:

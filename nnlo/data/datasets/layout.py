@@ -181,7 +181,9 @@ class Alignment:
 
     def _add(self, place: str, entries: list[Any], sizes: list[int]) -> bool:
         """Note what these entries of the batch and its parts hold, and return whether they can be cut."""
-        if list(map(_count_rows, entries)) == sizes and not _is_sparse(entries[0]):
+        whole = entries[0]
+        is_sparse = isinstance(whole, Tensor) and whole.layout is not torch.strided and not whole.is_nested
+        if list(map(_count_rows, entries)) == sizes and not is_sparse:
             self.rows.add(place)
             return True
         if all(isinstance(entry, Real) or (is_array(entry) and _is_one_value(entry)) for entry in entries):
@@ -253,10 +255,6 @@ def _is_list(part: Any) -> bool:
 
 def _is_one_value(array: Any) -> bool:
     return bool((array.numel() if isinstance(array, Tensor) else array.size) == 1)
-
-
-def _is_sparse(part: Any) -> bool:
-    return isinstance(part, Tensor) and part.layout is not torch.strided and not part.is_nested
 
 
 def _count_rows(part: Any) -> int | None:

@@ -306,21 +306,13 @@ class DatasetData(Data):
             chosen = [batches[k][:1] for k in spread_evenly(len(batches), _COMPARED_SAMPLES)]
         else:
             chosen = list(spread_evenly(len(self.dataset), _COMPARED_SAMPLES)[:, None])
-        return self.fingerprint_samples(chosen)
-
-    def fingerprint_samples(self, chosen: list[Any]) -> list[list[float]]:
-        """The `fingerprint` of the samples of each list of keys."""
         if self.processes.count:
             return list(self.processes.submit_trial("take_fingerprints", chosen).result())
         return self._reader.take_fingerprints(chosen)
 
-    def choose_trial_rows(self, most: int) -> Any:
-        """The keys of up to `most` samples for a trial: those of the sampler's first batch, or else evenly spread."""
-        return self.sampler.batches(0)[0][:most] if self.sampler else spread_evenly(len(self.dataset), most)
-
     def collate_parts(self, most: int, cut: Callable[[int], list[slice]]) -> list[tuple[Any, int]]:
         """The batch and the size of each part that `cut` makes of up to `most` samples, by a user's `collate_fn`."""
-        rows = self.choose_trial_rows(most)
+        rows = self.sampler.batches(0)[0][:most] if self.sampler else spread_evenly(len(self.dataset), most)
         if self.indexes_arrays or is_marking(self.collate_fn) or self.takes_batches or len(rows) < 2:
             return []
         parts = cut(len(rows))

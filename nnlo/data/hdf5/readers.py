@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple, Protocol
+from typing import Protocol
 from weakref import WeakValueDictionary
 
 from nnlo.io_errors import find_io_error, stat_file
@@ -34,11 +34,6 @@ class _HandleOwner(Protocol):
     def drop_outdated(self, version: FileVersion, in_use: str | None) -> bool: ...
 
 
-class _Use(NamedTuple):
-    thread: int
-    file: str
-
-
 class Readers:
     """The objects of this process that keep files open. A handle is never closed while it is being read.
 
@@ -48,7 +43,7 @@ class Readers:
 
     def __init__(self) -> None:
         self._readers: WeakValueDictionary[int, _HandleOwner] = WeakValueDictionary()
-        self._uses: dict[int, _Use] = {}
+        self._uses: dict[int, tuple[int, str]] = {}  # the thread and the file of each reader that is reading
         self._renew_lock()
         reset_in_children(self._renew_lock)  # a child inherits the handles, and so has to close them too
 
@@ -60,7 +55,7 @@ class Readers:
         """A context in which `reader` keeps `file` open. After an I/O error, it and all idle readers close theirs."""
         with self._lock:
             self._readers[id(reader)] = reader
-            self._uses[id(reader)] = _Use(threading.get_ident(), file)
+            self._uses[id(reader)] = threading.get_ident(), file
         try:
             yield
         except Exception as error:
@@ -79,9 +74,9 @@ class Readers:
         has_dropped = False
         with self._lock:
             for key, reader in list(self._readers.items()):
-                use = self._uses.get(key)
-                if use is None or use.thread == threading.get_ident():
-                    has_dropped |= reader.drop_outdated(version, use.file if use else None)
+                thread, file = self._uses.get(key, (None, None))
+                if thread in (None, threading.get_ident()):
+                    has_dropped |= reader.drop_outdated(version, file)
         return has_dropped
 
 

@@ -87,13 +87,10 @@ def _find_written(
             reshaped.append(places)
     unique, inverse = np.unique(np.concatenate(stored_rows), return_inverse=True)
     written = np.concatenate(aligned)[~_are_empty(stored, axis, unique)[inverse]]
-    return np.concatenate([written, *reshaped]) if reshaped and _has_values(stored) else written
-
-
-def _has_values(dataset: h5py.Dataset) -> bool:
-    """False if evidently no cell has been written, and no fill value stands for them."""
-    is_stored = dataset.id.get_storage_size() or dataset.external or dataset.is_virtual
-    return bool(is_stored or has_own_fill(dataset) or not dataset.ndim)
+    if not reshaped:
+        return written
+    is_stored = stored.id.get_storage_size() or stored.external or stored.is_virtual or not stored.ndim
+    return np.concatenate([written, *reshaped]) if is_stored or has_own_fill(stored) else written
 
 
 def _list_positions(dataset: h5py.Dataset) -> Indices:

@@ -37,7 +37,16 @@ class _FileReader:
         """The pixels and the classes in a file. Raises DataError."""
         if path not in self._last:
             self._last.clear()
-            self._last[path] = unpack_planes(*_read_data_and_labels(path), self._side, CLASSES, str(path))
+            try:
+                with open(path, "rb") as file:
+                    if path.suffix == ".npz":
+                        entries: Any = np.lib.npyio.NpzFile(file, allow_pickle=False)
+                    else:
+                        entries = read_pickled_arrays(file, str(path))
+                    rows, labels = entries.get("data"), entries.get("labels")
+            except (OSError, ValueError, EOFError, zipfile.BadZipFile, zlib.error) as error:
+                raise DataError(f"{path}: cannot be read ({describe_error(error)}): download it again") from None
+            self._last[path] = unpack_planes(rows, labels, self._side, CLASSES, str(path))
         return self._last[path]
 
 
@@ -78,18 +87,6 @@ def _find_file(folder: Path, side: int, *names: str) -> Path | None:
     """The file of one of these names in the folder, else in a subfolder, first in those that are named for the size."""
     patterns = (f"{place}{name}" for place in ("", f"*{side}*/", "*/") for name in names)
     return next((path for pattern in patterns for path in sorted(folder.glob(pattern)) if path.is_file()), None)
-
-
-def _read_data_and_labels(path: Path) -> tuple[Any, Any]:
-    try:
-        with open(path, "rb") as file:
-            if path.suffix == ".npz":
-                entries: Any = np.lib.npyio.NpzFile(file, allow_pickle=False)
-            else:
-                entries = read_pickled_arrays(file, str(path))
-            return entries.get("data"), entries.get("labels")
-    except (OSError, ValueError, EOFError, zipfile.BadZipFile, zlib.error) as error:
-        raise DataError(f"{path}: cannot be read ({describe_error(error)}): download it again") from None
 
 
 def _read_class_names(source: Path, side: int) -> tuple[str, ...]:

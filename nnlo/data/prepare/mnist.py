@@ -13,8 +13,8 @@ import math
 import sys
 import tempfile
 import zlib
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -78,29 +78,16 @@ def parse_idx(content: bytes, path: Path) -> NDArray[np.uint8]:
 
 def load(source: Path | None = None) -> Split:
     """The training and test samples of MNIST; see `IdxFiles.load`."""
-    return IdxFiles("MNIST", MIRRORS, _require_digits).load(source)
-
-
-def _require_digits(content: bytes, path: Path, name: str) -> None:
-    if (digest := hashlib.sha256(content).hexdigest()) != SHA256[name]:
-        raise DataError(f"{path}: not MNIST's (sha256 of the content is {digest}): other data sets use the same names")
+    return IdxFiles("MNIST", MIRRORS, is_digits=True).load(source)
 
 
 @dataclass(frozen=True)
 class IdxFiles:
-    """A data set in four files with the names and the format of MNIST's.
-
-    Attributes:
-        title: What messages call it.
-        mirrors: The addresses of folders with its files.
-        verify: Gets the content, path and name of a file, and raises DataError if it is of another data set.
-        md5: The checksums of downloads, by name.
-    """
+    """MNIST or Fashion-MNIST, whose four files have the same names and format, and lie in each of the `mirrors`."""
 
     title: str
     mirrors: Sequence[str]
-    verify: Callable[[bytes, Path, str], None]
-    md5: Mapping[str, str] = field(default_factory=dict)
+    is_digits: bool
 
     def load(self, source: Path | None) -> Split:
         """The training and test samples, each (28, 28, 1), from the folder `source`, or downloaded if it is None.
@@ -135,13 +122,19 @@ class IdxFiles:
         """The array in `path`, whose content must be that of the file `name`. Raises DataError."""
         content = read_decompressed(path)
         array = parse_idx(content, path)
-        self.verify(content, path, name)
+        digest = hashlib.sha256(content).hexdigest()
+        if self.is_digits and digest != SHA256[name]:
+            fault = f"not MNIST's (sha256 of the content is {digest}): other data sets use the same names"
+            raise DataError(f"{path}: {fault}")
+        if not self.is_digits and digest == SHA256[name]:
+            fault = "this is MNIST's file of the same name: name the folder of Fashion-MNIST (--source)"
+            raise DataError(f"{path}: {fault}")
         return array
 
     def _download_file(self, pooch: Any, folder: Path, name: str) -> None:
         """Download a file from the first mirror that delivers it intact. Raises DataError when every mirror fails."""
         file = f"{name}.gz"
-        checksum = f"md5:{self.md5[name]}" if self.md5 else None
+        checksum = None if self.is_digits else f"md5:{FASHION_MD5[name]}"
         failures = []
         for mirror in self.mirrors:
             try:
@@ -161,9 +154,4 @@ def _find_file(folder: Path, name: str) -> Path | None:
 
 def load_fashion(source: Path | None = None) -> Split:
     """The training and test samples of Fashion-MNIST; see `IdxFiles.load`."""
-    return IdxFiles("Fashion-MNIST", FASHION_MIRRORS, _refuse_digits, FASHION_MD5).load(source)
-
-
-def _refuse_digits(content: bytes, path: Path, name: str) -> None:
-    if hashlib.sha256(content).hexdigest() == SHA256[name]:
-        raise DataError(f"{path}: this is MNIST's file of the same name: name the folder of Fashion-MNIST (--source)")
+    return IdxFiles("Fashion-MNIST", FASHION_MIRRORS, is_digits=False).load(source)

@@ -103,9 +103,7 @@ def matches_schema(value: Any, schema: Any) -> bool:
 
 def label_histories(histories: Mapping[Path, Mapping[str, Any]]) -> list[str]:
     """A unique label for each history: the trial names if all differ, else the file names, else the paths."""
-    trials = [
-        str(history.get("trial") or path.name.removesuffix(_HISTORY_ENDING)) for path, history in histories.items()
-    ]
     names = [path.name.removesuffix(_HISTORY_ENDING) for path in histories]
+    trials = [str(history.get("trial") or name) for name, history in zip(names, histories.values(), strict=True)]
     paths = [str(path) for path in histories]
     return next((candidates for candidates in (trials, names) if len(set(candidates)) == len(paths)), paths)

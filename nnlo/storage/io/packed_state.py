@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from nnlo.storage.serialize import save_to_bytes
 from nnlo.tensors.named import view_bytes, view_memory
 from nnlo.tensors.pt_files import PickledEntry, read_pt
 from nnlo.tensors.structure import fill_outline, make_outline
@@ -21,10 +22,8 @@ def pack_state(state: Mapping[str, Any]) -> dict[str, Any]:
     plain: Any = copy(state)
     plain.update(dict.fromkeys(pickles))
     outline, tensors = make_outline(plain)
-    file = io.BytesIO()
-    torch.save(outline, file)  # which keeps ties and metadata
     return {
-        "outline": _as_tensor(file.getvalue()),
+        "outline": _as_tensor(save_to_bytes(outline)),  # which keeps ties and metadata
         "tensors": [view_bytes(tensor) for tensor in tensors],
         "pickles": {name: [_as_tensor(entry.content), entry.is_trusted] for name, entry in pickles.items()},
     }

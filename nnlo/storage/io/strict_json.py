@@ -29,16 +29,14 @@ def to_json_value(value: Any, keep_non_finite: bool = False) -> Any:
 
 def dumps(document: Mapping[str, Any]) -> str:
     """`document` as readable JSON: one line for each key, and one for each object in a list of objects."""
-    lines = [f" {encode(str(key))}: {_encode_section(value)}" for key, value in to_json_value(document).items()]
+    lines = []
+    for key, value in to_json_value(document).items():
+        if isinstance(value, list) and value and all(isinstance(item, dict) for item in value):
+            lines.append(f" {encode(key)}: [\n" + ",\n".join(f"  {encode(item)}" for item in value) + "\n ]")
+        else:
+            lines.append(f" {encode(key)}: {encode(value)}")
     text = "{\n" + ",\n".join(lines) + "\n}\n"
     return text.encode(errors="replace").decode()  # the name of a file need not be text
-
-
-def _encode_section(value: Any) -> str:
-    """The JSON of one value; a list of objects has one line for each."""
-    if isinstance(value, list) and value and all(isinstance(item, dict) for item in value):
-        return "[\n" + ",\n".join(f"  {encode(item)}" for item in value) + "\n ]"
-    return encode(value)
 
 
 def encode(value: Any) -> str:
