@@ -415,11 +415,7 @@ def measured_names(job: JobPlan, context: RankContext) -> list[str]:
 class CheckpointTiming:
     """Decides when a periodic checkpoint is due: at the user's interval, or else as often as its cost allows.
 
-    Args:
-        options: The options for checkpoints. Without a folder, checkpoints go by time alone.
-        weight_bytes: The size of the model's parameters.
-        epochs: The epochs that are done when this job begins.
-        seconds: The training time then.
+    Without a folder, checkpoints go by time alone. This job begins after so many `epochs` and `seconds` of training.
     """
 
     def __init__(self, options: CheckpointArguments, weight_bytes: int, epochs: int, seconds: float) -> None:

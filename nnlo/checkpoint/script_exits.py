@@ -43,9 +43,6 @@ class StepWatch:
 
     A step is whole once it has all the optimizer steps, scheduler steps and validations that earlier steps have had.
     A follower, which is a moving average or a scheduler that is not torch's, has stepped if it has changed.
-
-    Attributes:
-        has_loss: Whether a backward pass has begun in the current step.
     """
 
     def __init__(self, state: LoopState) -> None:
@@ -58,7 +55,7 @@ class StepWatch:
         self._buffers: list[Tensor] = []
         self._versions = 0
         self._has_prelude = False  # whether the script has changed something before it fetched the step's batch
-        self.has_loss = False
+        self.has_loss = False  # whether a backward pass has begun in the current step
 
     def begin_epoch(self) -> None:
         """Begin a step, and disregard what the script has done since the last step."""
@@ -157,14 +154,12 @@ class PassEnd:
     Attributes:
         entries: The entries of `LoopState.state_dict` that the script can change without a step.
         restore_objects: Gives the schedulers, the rates and the other small objects their states of that time.
-        random: The states of the random generators.
-        sums: The checksum of the weights.
     """
 
     entries: Tree
     restore_objects: Callable[[], None]
-    random: Tree
-    sums: list[list[float]]
+    random: Tree  # the generators' states
+    sums: list[list[float]]  # that checksum
 
     @staticmethod
     def of(state: LoopState) -> PassEnd | None:

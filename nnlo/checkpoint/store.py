@@ -396,17 +396,13 @@ class CheckpointStore:
 
 
 class SavedCheckpoint:
-    """A checkpoint on disk, with the content of its manifest. Raises DataError if the manifest is damaged.
-
-    Attributes:
-        skipped: The real paths of the later checkpoints that `find_latest_checkpoint` has found damaged.
-    """
+    """A checkpoint on disk, with the content of its manifest. Raises DataError if the manifest is damaged."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.manifest = _read_manifest(folder)
         self.is_sharded: bool = self.manifest["format"] == SHARDED_FORMAT
-        self.skipped: list[Path] = []
+        self.skipped: list[Path] = []  # real paths of later ones that `find_latest_checkpoint` has found damaged
         self._verified_crcs: dict[str, int] = {}
 
     @property

@@ -41,13 +41,9 @@ _SKIP_RESOLUTION = 256
 
 @dataclass(frozen=True)
 class WindowMemory:
-    """Memory for the samples of a window.
+    """Memory for the samples of a window: `arrays` (x, y) to read into, and `tensors` that share their memory.
 
-    Attributes:
-        arrays: The features and labels, to read into.
-        tensors: Tensors that share their memory.
-        unreadable: For each sample, whether it could not be read; None if all were read.
-        error: Why they could not.
+    `unreadable` marks the samples that could not be read, because of `error`; it is None if all were read.
     """
 
     arrays: tuple[Arrays, Arrays]

@@ -53,11 +53,7 @@ def _draw_runs(
 
 @dataclass(frozen=True)
 class Fold:
-    """Fold `number`, from 0, of `count`. For one seed, folds are disjoint and their sizes differ by at most one.
-
-    Raises:
-        OptionsError: If there is no such fold.
-    """
+    """Fold `number`, from 0, of `count`. For one seed, folds are disjoint and their sizes differ by at most one."""
 
     number: int
     count: int

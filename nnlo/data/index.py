@@ -17,11 +17,7 @@ from nnlo.data.base import Arrays, Data, Span, concatenate
 
 
 class SpanTable:
-    """Converts between the rows of a file and positions in the concatenation of some of its spans.
-
-    Args:
-        spans: At least one span. `positions_of` needs them in ascending order.
-    """
+    """Converts between the rows of a file and positions in the concatenation of one or more of its spans."""
 
     def __init__(self, spans: Sequence[Span] | NDArray[np.int64]) -> None:
         self.starts, self.stops = np.array(spans, np.int64).T
@@ -33,7 +29,7 @@ class SpanTable:
         return np.asarray(self.stops[span] - (self._ends[span] - positions))
 
     def positions_of(self, rows: NDArray[np.int64]) -> NDArray[np.int64]:
-        """The position of each row, or of the next one that is in a span; there must be one."""
+        """The position of each row, or of the next one that is in a span; there must be one. The spans must ascend."""
         span = np.searchsorted(self.stops, rows, side="right")
         return np.asarray(self._ends[span] - (self.stops[span] - np.maximum(rows, self.starts[span])))
 

@@ -36,13 +36,9 @@ def count_share(batches: int, workers: int, unit: int) -> int:
 
 @dataclass(eq=False, kw_only=True)
 class ShareScheduler(BatchScheduler):
-    """A `BatchScheduler` that keeps each worker of one common pool on consecutive batches.
+    """A `BatchScheduler` that keeps each worker of one common pool on consecutive batches."""
 
-    Args:
-        window: The number of batches in a window of the shuffle buffer.
-    """
-
-    window: int
+    window: int  # the batches in a window of the shuffle buffer
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -317,18 +317,12 @@ def _name_inputs(model: Any) -> tuple[str, ...]:
 
 
 class _Draws(threading.local):
-    """The seeds that a thread has drawn since it took the model.
-
-    Attributes:
-        depth: The number of its open calls of `_TorchSeeds.drawing`.
-        seeds: The seeds of each stream, in their order.
-        counts: How many of its stream's seeds each generator has taken.
-    """
+    """The seeds of each stream that a thread has drawn since it took the model."""
 
     def __init__(self) -> None:
-        self.depth = 0
+        self.depth = 0  # its open calls of `_TorchSeeds.drawing`
         self.seeds: defaultdict[Hashable, list[Tensor]] = defaultdict(list)
-        self.counts: Counter[Any] = Counter()
+        self.counts: Counter[Any] = Counter()  # how many of its stream's seeds each generator has taken
 
 
 class _TorchSeeds:

@@ -39,17 +39,13 @@ def list_moving_statistics(module: KerasModule) -> list[NormLayer]:
 
 
 class PooledMoments:
-    """Stands for the `_moments` of a layer, and returns the mean and the variance of all workers' samples.
-
-    Args:
-        number: The layer's number among those that are synchronised, from 1.
-    """
+    """Stands for the `_moments` of a layer, and returns the mean and the variance of all workers' samples."""
 
     def __init__(self, layer: Any, group: StepGroup, number: int) -> None:
         self._layer = layer
         self._measure = layer._moments
         self._group = group
-        self._number = number
+        self._number = number  # among the synchronised layers, from 1
 
     def __call__(self, inputs: Tensor, mask: Tensor | None) -> tuple[Tensor, Tensor]:
         mean, variance = self._measure(inputs, mask)

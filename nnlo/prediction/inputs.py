@@ -65,14 +65,9 @@ def split_into_chunks(lengths: Sequence[int], batch: int, ranks: int) -> Iterato
 
 
 class FileInputs:
-    """The features in an HDF5 file, which stays open from the first `read` until `close`.
+    """The features in an HDF5 file, which stays open from the first `read` until `close`. Raises DataError.
 
-    Attributes:
-        members: The names of the arrays, if the features are the members of a group.
-        names: The names of their columns and dimensions.
-
-    Raises:
-        DataError: If the file has no such features.
+    `members` names the arrays if the features are a group, and `names` has their columns and dimensions.
     """
 
     has_rows = True

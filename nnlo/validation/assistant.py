@@ -38,15 +38,12 @@ class PieceScorer:
     """Computes pieces with the worker's model, but with rank 0's weights, and with copies of the loss and the metrics.
 
     A worker on a device uses a copy of the model on the CPU: only a rank 0 that validates on its CPU asks.
-
-    Attributes:
-        cancelled: Set to end a piece after the current batch.
     """
 
     def __init__(self, job: JobPlan, context: RankContext) -> None:
         self._job = job
         self._context = context
-        self.cancelled = False
+        self.cancelled = False  # set to end a piece after the current batch
         self._model: SecondValidationModel | None = None
 
     @cached_property
@@ -103,12 +100,9 @@ class PieceScorer:
 
 
 class ValidationAssistant:
-    """Computes pieces of a validation on a worker, when rank 0 asks for them.
+    """Computes pieces of a validation on a worker, when rank 0 asks for them through the exchange group.
 
     It does so on a background thread, as rank 0 does, since the rounding depends on torch's threads.
-
-    Args:
-        transport: The group of rank 0 and the workers.
     """
 
     def __init__(self, transport: Transport, job: JobPlan, context: RankContext) -> None:

@@ -47,19 +47,12 @@ _MAX_KEPT_BYTES = 1 << 30
 
 @dataclass
 class _Link:
-    """The connection to one worker.
-
-    Attributes:
-        channel: Carries requests and answers.
-        weights: Carries the weights.
-        version: The last pass that the worker was invited to.
-        is_asked: Whether its answer is due.
-    """
+    """The connection to one worker: a channel for requests and answers, and one for the weights."""
 
     channel: Channel
     weights: Channel
-    version: int = 0
-    is_asked: bool = False
+    version: int = 0  # the last pass that the worker was invited to
+    is_asked: bool = False  # whether its answer is due
 
 
 class PieceDispatcher:

@@ -23,11 +23,9 @@ class ValidationModel:
     Args:
         vector: The memory for the weights, shape (n,); None for memory of its own.
         adopts: Whether the model takes over the values in `vector`, which otherwise gets the model's.
-
-    Attributes:
-        average: The moving average of the weights, shape (n,), which stands in for them; None if none is kept.
     """
 
+    #: The moving average of the weights, shape (n,), which stands in for them; None if none is kept.
     average: Tensor | None = None
 
     def __init__(self, module: nn.Module, layout: Layout, vector: Tensor | None = None, adopts: bool = False) -> None:

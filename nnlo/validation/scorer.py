@@ -33,18 +33,13 @@ T = TypeVar("T")
 
 
 class Scorer:
-    """One rank's part in one pass over some data.
+    """One rank's part in one pass over some data, with the model and the loss on one device.
 
     The caller sets eval mode and turns gradients off. With a seed, it also restores the random generators.
 
     Args:
-        module: The model, on its device.
-        loss: The loss with its step, on the same device.
         seed: Gives each batch its random numbers, which are then the same on whichever rank. None seeds nothing.
         check: Is called before each batch, and may end the pass by an exception.
-
-    Attributes:
-        watch_next: A context for the next batch alone.
     """
 
     def __init__(
@@ -61,7 +56,7 @@ class Scorer:
         self.tracker = loss.step.tracker
         self.device = device_of(module)
         self.evaluation = Evaluation(loss, metrics)
-        self.watch_next: Callable[[], AbstractContextManager[object]] = nullcontext
+        self.watch_next: Callable[[], AbstractContextManager[object]] = nullcontext  # for one batch
         self._seed = seed
         self._check = check
         use_device(self.device)  # a validation may have a thread of its own

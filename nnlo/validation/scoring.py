@@ -64,9 +64,6 @@ class RankScoring:
         state: This rank's model, on its device.
         sample: A few samples of the data, on the ranks that compute.
         signals: Catches the signals that end the pass with `Preempted`.
-
-    Attributes:
-        facts: What the step has shown on rank 0.
     """
 
     transport: Transport
@@ -82,7 +79,7 @@ class RankScoring:
         self._learns_from_step = self.job.loss.step.function(validates=True) is not None
         self._first: _FirstBatch | None = None
         self._shared: SharedEvaluation | None = None
-        self.facts = StepFacts()
+        self.facts = StepFacts()  # what the step has shown on rank 0
 
     async def adapt(self) -> None:
         """Adapt the job to the model. Without a step of the user's, try the model on a few samples."""
@@ -234,14 +231,8 @@ def read_first_batch(job: JobPlan, loader: BatchLoader) -> Batch:
 class _FirstBatch:
     """Runs the step on the first batch of a pass, or on its first micro-batch. Raises OptionsError.
 
-    Args:
-        job: The job, whose loss and metrics are on the model's device.
-        state: The saved model, which is in eval mode.
-        batch: The batch, on that device.
-
-    Attributes:
-        facts: What the step has shown.
-        may_have_summed: Whether it has shown a sign of a sum over the samples.
+    The model in `state` is in eval mode, and the job's loss, its metrics and the batch are on the model's device.
+    `facts` are what the step has shown, and `may_have_summed` whether it has shown a sign of a sum over the samples.
     """
 
     def __init__(self, job: JobPlan, state: SavedState, batch: Batch) -> None:

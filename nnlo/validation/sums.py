@@ -146,15 +146,11 @@ def _score(module: nn.Module, loss: Loss, batch: Batch) -> dict[str, float]:
 
 
 class SumRecorder(TorchFunctionMode):
-    """Watches a real call of a step for signs of a sum, so that an evaluation calls other steps only on its batches.
-
-    Args:
-        samples: The size of the batch.
-    """
+    """Watches a real call of a step for signs of a sum, so that an evaluation calls other steps only on its batches."""
 
     def __init__(self, samples: int) -> None:
         super().__init__()
-        self._samples = samples
+        self._samples = samples  # of the batch
         self._has_sign = False
         self._counts: list[Tensor] = []
 

@@ -189,14 +189,9 @@ def open_giver(transport: Transport, job: JobPlan, context: RankContext) -> Stat
 
 
 class StateReceiver:
-    """Rank 0's end: it gives the model that is validated and saved the first worker's state.
+    """Rank 0's end, in the group of rank 0 and the workers: gives the validated and saved model the worker's state.
 
-    Args:
-        transport: The group of rank 0 and the workers.
-        timeout: Gives up the worker if it is silent for too long.
-
-    Attributes:
-        latest: The state that the model has got last; empty if training has changed none.
+    `latest` is the state that the model has got last; empty if training has changed none.
     """
 
     def __init__(self, transport: Transport, job: JobPlan, context: RankContext, timeout: Timeout) -> None:

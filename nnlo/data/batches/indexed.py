@@ -290,14 +290,11 @@ class _WindowsAhead:
 
     A window is expected from the start of its read until a batch asks for it. Expected windows give way only to the
     very next batch, since they would have to be read twice.
-
-    Args:
-        depth: The number of windows to expect for each stream.
     """
 
     buffer: ShuffleBuffer
     order: SampleOrder
-    depth: int
+    depth: int  # the windows to expect for each stream
 
     def __post_init__(self) -> None:
         self._expected: set[int] = set()
@@ -346,13 +343,10 @@ class BatchMemory:
     A tensor borrows a block through a NumPy array that only the tensor's storage refers to. The block returns when the
     array dies, and so only after the last view, `detach()`, `numpy()` or saved tensor of autograd. Any thread may
     allocate tensors, and any thread may drop them.
-
-    Attributes:
-        device: Where the batches go. Blocks are pinned if that device has streams.
     """
 
     def __init__(self) -> None:
-        self.device = HOST
+        self.device = HOST  # where the batches go; blocks are pinned if it has streams
         # By the bytes of a sample. A block may return during a garbage collection, where a lock could deadlock.
         self._spares: dict[int, deque[HostBlock]] = {}
 

@@ -36,17 +36,13 @@ def plan_sequential_loader(
 
 
 class SequentialLoader(IndexedLoader):
-    """Any batch by its number. A large batch is read anew each time, since the caller may have changed it in place.
-
-    Args:
-        form: Samples `without_rows`, which tell the types and shapes.
-    """
+    """Any batch by its number. A large batch is read anew each time, since the caller may have changed it in place."""
 
     def __init__(
         self, data: Data, index: SampleIndex, order: SequentialOrder, form: ProbeBatch, dtype: torch.dtype
     ) -> None:
         super().__init__(data, index, order, dtype)
-        self._form = form
+        self._form = form  # samples `without_rows`, which tell the types and shapes
         self._window: WindowMemory | None = None
         self._window_number = 0
         self._lent_rows: set[int] = set()  # the first rows of the batches that have been given the window's memory

@@ -145,11 +145,9 @@ class _InheritedDescriptor:
 
 @dataclass
 class ProcessPickle:
-    """A pickle for a new interpreter. To `multiprocessing`, it stands for the process that is being spawned.
+    """A pickle for `load_in_process` in a new interpreter, which must inherit the `descriptors`.
 
-    Attributes:
-        data: The bytes for `load_in_process`.
-        descriptors: The files that the interpreter must inherit.
+    To `multiprocessing`, it stands for the process that is being spawned.
     """
 
     data: bytes = b""

@@ -60,17 +60,15 @@ class ArraySpec:
 
     Attributes:
         name: A dataset, several with commas between them, a group of datasets or a table.
-        adaptor: The user's function for what is read.
         flag: The flag that sets `name`.
-        columns: The columns to pick, if it is a table.
         prefix: What the flag for the name begins with instead, such as "--val-" in the validation set.
         trained_order: The order in which to read the fields of a compound dataset, or the columns of a pandas block.
     """
 
     name: str
-    adaptor: Adaptor | None
+    adaptor: Adaptor | None  # the user's function for what is read
     flag: str
-    columns: tuple[str, ...] = ()
+    columns: tuple[str, ...] = ()  # to pick from a table
     prefix: str = "--"
     trained_order: tuple[str, ...] = ()
 
@@ -510,13 +508,7 @@ def _hint(selection: ArraySelection) -> str:
 
 
 class MissingDatasetError(DataError):
-    """A file lacks the dataset `name`, or that column of `table`.
-
-    Attributes:
-        what: What is missing, as text.
-        there: What the file or table has instead, as text.
-        flag: The flag that gave the name.
-    """
+    """A file lacks the dataset `name` that `flag` gave, or that column of `table`; `there` says what it has instead."""
 
     def __init__(self, file: str, name: str, there: str, flag: str, table: str | None = None) -> None:
         self.what = f"dataset '{name}'" if table is None else f"column '{name}' of '{table}'"

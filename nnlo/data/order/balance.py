@@ -96,15 +96,12 @@ class LabelSample:
     """Keeps some labels of each file that is loaded whole when its samples are counted, to judge the mixing by them.
 
     It keeps the `label_values` of some random rows. The rows follow from a file's number of samples.
-
-    Attributes:
-        by_file: The number of samples in each file, and the values. It can be sent as JSON.
     """
 
     def __init__(self, files: int, classifies: bool) -> None:
         self._most = max(_LEAST_LABELS, _ALL_LABELS // max(1, files))
         self._classifies = classifies
-        self.by_file: dict[str, tuple[int, list[float]]] = {}
+        self.by_file: dict[str, tuple[int, list[float]]] = {}  # its number of samples, and the values; for JSON
 
     def add(self, file: str, labels: Arrays) -> None:
         """Take the sample from all labels of a file."""

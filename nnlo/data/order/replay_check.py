@@ -21,15 +21,11 @@ class ReplayCheck:
 
     A resumed epoch skips as many batches as were done. In another order, these batches have other samples.
     Only the first worker of a run with checkpoints has an active check, so there is at most one warning.
-
-    Attributes:
-        is_active: Whether `note` is to be called.
-        orders: What a checkpoint keeps.
     """
 
     def __init__(self) -> None:
-        self.is_active = False
-        self.orders: Orders = {}
+        self.is_active = False  # whether `note` is to be called
+        self.orders: Orders = {}  # what a checkpoint keeps
         self._saved: Orders = {}
         self._resumed_epoch: int | None = None
         self._skipped = 0

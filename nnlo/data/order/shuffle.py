@@ -49,11 +49,7 @@ def order_strata(count: int) -> NDArray[np.int64]:
 
 @dataclass(frozen=True)
 class WindowSlice:
-    """The samples of one window that belong to a batch: `order[start:stop]`.
-
-    Attributes:
-        order: The rows of the window, in the order in which they are used.
-    """
+    """The samples of one window that belong to a batch: `order[start:stop]` of the window's rows in order of use."""
 
     window: int
     order: NDArray[np.int64]
