@@ -35,8 +35,7 @@ from nnlo.prediction.inputs import DatasetInputs, FileInputs
 from nnlo.prediction.predictor import Predictor, ScriptNoise
 from nnlo.prediction.setup import align_batches, open_inputs, resolve_list
 from nnlo.resolve.evaluation import as_evaluation, score_model
-from nnlo.resolve.fit import build_fit_manager, check_keywords, check_model, wrap_instances
-from nnlo.resolve.in_trial import adapt_to_trial
+from nnlo.resolve.fit import adapt_to_trial, build_fit_manager, check_keywords, check_model, wrap_instances
 from nnlo.resolve.keywords import name_keywords
 from nnlo.resolve.option_set import Values
 from nnlo.resolve.training import training_options

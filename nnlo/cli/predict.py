@@ -24,7 +24,6 @@ from nnlo.options import build_options
 from nnlo.prediction.predictor import Predictor, command_noise, prediction_paths
 from nnlo.prediction.setup import open_inputs
 from nnlo.resolve.defaults import resolve_layers
-from nnlo.resolve.model_params import read_model_params
 from nnlo.resolve.option_set import Values
 from nnlo.resolve.overrides import log_overrides
 from nnlo.resolve.readers import (
@@ -32,6 +31,7 @@ from nnlo.resolve.readers import (
     configure_reader,
     find_prediction_reader,
     name_files,
+    read_model_params,
     require_training_inputs,
 )
 from nnlo.resolve.stored_model import make_builder

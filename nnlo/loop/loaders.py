@@ -24,7 +24,6 @@ from nnlo.data.cut import SampleSizes
 from nnlo.data.datasets.micro_batches import CollatedMicroBatches
 from nnlo.data.datasets.sharded import ShardedLoader
 from nnlo.errors import OptionsError
-from nnlo.loop.calls.status import LoopStatus
 from nnlo.loop.data.contents import mark_batch
 from nnlo.loop.data.iterators import IteratorState, LoaderIterator, LossBatches, Padding, Use
 from nnlo.loop.data.joined import join_shards
@@ -35,7 +34,7 @@ from nnlo.loop.data.source import FIRST, LoaderSource, ShardingOptions
 from nnlo.loop.diagnostics.comparison import OWN_SHUFFLE
 from nnlo.loop.generators import LOOSE_PART
 from nnlo.loop.handover import MicroStep, Stage
-from nnlo.loop.progress import Progress
+from nnlo.loop.progress import LoopStatus, Progress
 from nnlo.loop.rendezvous import name_loader
 from nnlo.loop.roles.engine import Activity
 from nnlo.manager.setup.batch_cut import with_least_part

@@ -55,7 +55,7 @@ from nnlo.model.global_batch.step_group import LOOP_GATHERS
 from nnlo.observer import Observer
 from nnlo.open_loop import OPEN_LOOPS
 from nnlo.options import build_options
-from nnlo.resolve.in_trial import adapt_to_trial
+from nnlo.resolve.fit import adapt_to_trial
 from nnlo.resolve.keywords import name_keywords, name_keywords_in_errors
 from nnlo.resolve.training import make_algo, training_options
 from nnlo.runtime.forks import exit_code_of, find_exit_code, forget_exit, has_script_returned, has_seen_exit, note_exit

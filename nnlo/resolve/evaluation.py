@@ -25,8 +25,7 @@ from nnlo.model.scores.trained_loss import LossKind, TrainedLoss
 from nnlo.model.spec import ModelSpec
 from nnlo.model.weight_files import get_trained_loss
 from nnlo.observer import Observer
-from nnlo.resolve.fit import check_keywords, plain_options, with_objects
-from nnlo.resolve.in_trial import adapt_to_trial
+from nnlo.resolve.fit import adapt_to_trial, check_keywords, plain_options, with_objects
 from nnlo.resolve.option_set import Values
 from nnlo.resolve.readers import configure_reader, find_given_part
 from nnlo.resolve.training import ResolvedConfig, make_data, report_batching, training_options

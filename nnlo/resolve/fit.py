@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from torch import nn
@@ -11,7 +12,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from nnlo.adapter import adapter_of, as_optimizer_function, as_torch_module
-from nnlo.combinations import SHARDED_FIT, refuse
+from nnlo.combinations import SHARDED_FIT, TRIAL_CHECKPOINT, TRIAL_GPUS, refuse
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.batches.own_iterators import read_on_virtual_ranks
 from nnlo.data.sample_weights import SampleWeights
@@ -27,9 +28,11 @@ from nnlo.resolve.compiled import optimizes_on_workers, select_compiled_optimize
 from nnlo.resolve.defaults import give_optimizer_to_workers
 from nnlo.resolve.option_set import OptionSet, Values
 from nnlo.resolve.training import ResolvedConfig, build_manager
+from nnlo.runtime.trial_scope import TrialScope
 from nnlo.storage.io.weights import recall_training
 from nnlo.tensors.sharded import has_shards
 from nnlo.training.config.core import SPLIT_MODE, TrainingArguments, option_names
+from nnlo.training.config.devices import AUTO
 from nnlo.training.config.weights import ScoreArguments
 
 _NO_MODEL = ": if it is the model of an MPIManager, which only rank 0 has, pass comm.bcast(manager.model)"
@@ -165,3 +168,18 @@ def _is_plain(value: object) -> bool:
     if isinstance(value, (list, tuple)):
         return bool(value) and all(isinstance(item, str) for item in value)
     return isinstance(value, (str, int, float))
+
+
+def adapt_to_trial(options: dict[str, Any]) -> dict[str, Any]:
+    """The checked options of `fit`, `predict` or `init`, with the device of any trial. Raises OptionsError."""
+    scope = TrialScope.current
+    if scope is None:
+        return options
+    checkpoint = options.get("checkpoint")
+    if checkpoint and not Path(checkpoint).resolve().is_relative_to(scope.folder):
+        refuse(TRIAL_CHECKPOINT, folder=checkpoint)
+    if options.get("max_gpus"):
+        refuse(TRIAL_GPUS)
+    if options.get("device", AUTO) in (AUTO, scope.device.partition(":")[0]):
+        return options | {"device": scope.device}
+    return options

@@ -26,18 +26,21 @@ from nnlo.data import Data, H5Data, names_files
 from nnlo.data.cache import CacheSettings
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.wrappers import DatasetData, IterableData
+from nnlo.data.hdf5.files import find_member, open_file
 from nnlo.data.lists import FileList, find_first_file, resolve_files
 from nnlo.data.sources import list_own_files
 from nnlo.errors import DataError, NnloError, OptionsError
-from nnlo.io_errors import raise_if_io_error, suppress_unless_io_error
+from nnlo.io_errors import raise_if_io_error, retry_io, suppress_bad_file, suppress_unless_io_error
 from nnlo.logs import LOG, warn_once
 from nnlo.manager.setup.held_generators import HeldStates, find_generators
+from nnlo.model import user_code
 from nnlo.model.inspect.walker import is_users
 from nnlo.model.spec import ModelSpec
 from nnlo.options import flag_of, split_paths
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import isolated_rng
 from nnlo.training.config.core import DataArguments
+from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.seeds import SeedPurpose, seed_construction
 
 #: The options that name a dataset.
@@ -283,3 +286,33 @@ def configure_reader(reader: Data, options: Mapping[str, Any], warns: bool) -> D
         command = reader.cached and reader.cached.command and reader.cached.command.template
         reader.cached = CacheSettings.of(options.get("cache_data", folder), options.get("copy_command", command))
     return reader
+
+
+def read_model_params(
+    source: ModelSpec, files: Any, features_name: str, labels_name: str, reading: DataLoadingArguments
+) -> dict[str, Any]:
+    """What the model's `params_from_data` makes of the first of `files`.
+
+    It is not asked if the stored shapes are not those of the samples, if the list can be read only once, or if the
+    file cannot be read, which the checks before training report.
+    """
+    get_params = source.get_params
+    if get_params is None or reading.sample_axis == "last" or reading.feature_columns:
+        return {}
+    is_path = isinstance(files, (str, Path)) and not Path(files).is_fifo()
+    if not (is_path or isinstance(files, (list, tuple))):
+        return {}
+
+    def read(name: str) -> dict[str, Any]:
+        with open_file(name) as file:
+            labels = None if reading.label_columns else find_member(file, labels_name)
+            features = find_member(file, features_name)
+            if features is None:
+                return {}
+            with user_code(source.what, source.file):
+                return dict(get_params(features, labels))
+
+    with suppress_bad_file("--train-data"), suppress(IndexError):
+        first = find_first_file(files, "--train-data")
+        return retry_io(first, lambda: read(first))
+    return {}

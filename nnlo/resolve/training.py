@@ -50,7 +50,6 @@ from nnlo.resolve.data_lists import (
 )
 from nnlo.resolve.defaults import describe_unused_defaults, model_defaults, resolve_layers
 from nnlo.resolve.foreign_flags import ForeignArguments
-from nnlo.resolve.model_params import read_model_params
 from nnlo.resolve.option_set import OptionSet, Values
 from nnlo.resolve.readers import (
     NAME_OPTIONS,
@@ -59,6 +58,7 @@ from nnlo.resolve.readers import (
     find_datasets,
     find_shared_datasets,
     name_files,
+    read_model_params,
 )
 from nnlo.resolve.stored_model import make_builder
 from nnlo.runtime.launcher import launched_rank

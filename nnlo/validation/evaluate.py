@@ -40,9 +40,8 @@ from nnlo.manager.devices import take_devices
 from nnlo.manager.export.exporter import make_exporter
 from nnlo.manager.order.columns import order_columns
 from nnlo.manager.setup.lightning import attach_stand_ins
-from nnlo.manager.setup.loss_modules import place_loss_modules
 from nnlo.manager.setup.loss_rule import needs_whole_batch, read_as_one_batch
-from nnlo.manager.setup.own_model import build_model
+from nnlo.manager.setup.own_model import build_model, place_loss_modules
 from nnlo.manager.setup.probe import StepFacts
 from nnlo.manager.setup.reachable import find_loss_modules
 from nnlo.manager.sharing import lend_model

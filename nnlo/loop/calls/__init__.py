@@ -1,1 +1,1 @@
-"""The calls of a custom loop that build on its collectives: `Run.split` and `Run.log`, and its status for scores."""
+"""The calls of a custom loop that build on its collectives: `Run.split` and `Run.log`, with its scores."""

@@ -5,7 +5,7 @@ A rank trains the user's own model object; only virtual ranks copy it. Its param
 a `ModelTurn` swaps their weights. Only `tensors/module_state.py` calls a model's `state_dict` and `load_state_dict`:
 for files of weights, for entries that are no parameters or buffers, and to run load hooks (`tensors/loading/hooks.py`).
 Stored names have no parts of `torch.compile`. Loss modules that hold tensors are lent with the model
-(`manager/setup/loss_modules.py`).
+(`manager/setup/own_model.py`).
 
 A script's optimizer and scheduler objects become a function that copies them (`optim/instances.py`), and get the
 trained state at the end (`manager/setup/instances.py`). That state, like a checkpoint, is loaded in place, also into

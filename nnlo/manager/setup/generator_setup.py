@@ -26,10 +26,11 @@ from nnlo.data.datasets.reading import Reading
 from nnlo.data.datasets.self_sharding import depends_on_worker
 from nnlo.data.datasets.wrappers import IterableData
 from nnlo.data.loader import GeneratorLoader, RewindingGeneratorLoader, RowsLoader, join_sides, mix_seed
-from nnlo.data.order.first_pass import EndlessWatcher
+from nnlo.data.order.first_pass import ClassWatcher, CountWatcher, EndlessWatcher, PassWatcher, list_classes
 from nnlo.data.order.replay_check import ReplayCheck
 from nnlo.data.plan import BatchRange, LoaderFactory, ProbeBatch, TrainingDataPlan, ValidationDataPlan, ValidationSource
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
+from nnlo.data.sources import list_own_files
 from nnlo.errors import DataError, NnloError, OptionsError
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.logs import LOG
@@ -42,15 +43,10 @@ from nnlo.manager.data_probe import (
     read_on_all,
 )
 from nnlo.manager.order.generator_state import copy_with_own_list, has_own_generator, share_object, watch_loader
-from nnlo.manager.order.generator_warnings import (
-    has_own_count,
-    refuse_unread_files,
-    watch_classes,
-    watch_count,
-)
 from nnlo.manager.setup.held_generators import HeldStates, choose_evaluation_loader, find_generators, keep_stream_state
 from nnlo.runtime.rng import fingerprint_torch_rng, has_random_draws, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
+from nnlo.training.config.scored_set import VALIDATION_SET
 from nnlo.training.default_mode import NeedsDownpour
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import SeedPurpose, derive_seed
@@ -639,3 +635,59 @@ async def plan_generator_validation(
     if isinstance(data, IterableData) and data.can_change_batch_size:
         return replace(plan_reading(data), in_batches_of=lambda size: plan_reading(data.with_batch_size(size)))
     return plan_reading(data)
+
+
+def has_own_count(data: Data) -> bool:
+    return has_own_generator(data) and type(data).count_data is not Data.count_data
+
+
+def watch_count(
+    transport: Transport, job: JobPlan, data: Data, sample: ProbeBatch | None, counts: Sequence[int]
+) -> list[PassWatcher]:
+    """Return what checks the user's `count_data` on the first worker; `counts` are those that add up to an epoch."""
+    if not has_own_count(data) or transport.rank != job.topology.leads[0]:
+        return []
+    batch = data.batch_size
+    if not sample or count_batch(sample.x, sample.y) != batch:  # its first axis may be time
+        return []
+    files = len(job.train_files[:: len(counts)])
+    epochs = job.epochs if job.rounds is None else 1
+    watcher = CountWatcher(type(data).__name__, counts[0], max(1, files) * (batch - 1), epochs)
+    if files and len(counts) > 1 and max(counts) - min(counts) <= 1:  # perhaps all samples, divided by the workers
+        watcher.alternative = sum(counts) * files / len(job.train_files)
+    return [watcher]
+
+
+async def watch_classes(
+    transport: Transport, job: JobPlan, data: Data, sample: ProbeBatch | None, classifies: bool
+) -> list[PassWatcher]:
+    """Return what checks on the first worker that its files have several classes. Every rank must call this.
+
+    `sample` is this rank's first batch; None unless it is from a share of the files.
+    """
+    if not (classifies and has_own_generator(data)) or data.shards_itself or job.topology.workers == 1:
+        return []
+    classes = list_classes(sample.x, sample.y) if sample else []
+    by_rank = await all_gather_object(transport, classes)
+    first, *others = job.topology.leads
+    if transport.rank != first or not classes:
+        return []
+    return [ClassWatcher(type(data).__name__, [by_rank[lead] for lead in others], job.splitting_advice)]
+
+
+def refuse_unread_files(job: JobPlan, data: Data) -> None:
+    """Raise DataError if `data`, which was given the files to score, has made its first batch without them."""
+    can_tell = has_own_generator(data) and type(data).file_names is Data.file_names
+    if not can_tell or data.reads_files or not job.val_files:
+        return
+    own_files = job.train_files
+    if job.val_data is not job.data:
+        if job.config.scored_set is VALIDATION_SET:  # an object of its own knows what to validate on
+            return
+        own_files = list_own_files(job.val_data) or own_files
+    if job.val_files != own_files:
+        flag = "val_list (--val-data)" if job.config.scored_set is VALIDATION_SET else job.config.scored_set.flag
+        raise DataError(
+            f"generate_data() of {type(data).__name__} does not read self.file_names, so the scores would not be those "
+            f"of the files of {flag}: read self.file_names there, or give an object with these samples as val_data"
+        )

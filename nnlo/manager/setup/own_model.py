@@ -1,9 +1,14 @@
-"""Gives each rank its model: the object that the builder returns, or a copy if another virtual rank uses it."""
+"""Gives each rank its model: the object that the builder returns, or a copy if another virtual rank uses it.
+
+The loss modules of its job are lent with the model; see `tensors/loss_modules.py`.
+"""
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import replace
 from functools import partial, wraps
 from typing import Any
 
@@ -21,19 +26,25 @@ from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError, PeerLost
 from nnlo.manager.data_probe import read_first_batch
 from nnlo.manager.data_setup import unsharded_copy
-from nnlo.manager.setup.probe import run_forward
+from nnlo.manager.setup.probe import run_forward, run_loss
+from nnlo.manager.setup.reachable import find_loss_modules
 from nnlo.model import user_code
+from nnlo.model.inspect.attributes import list_attributes, list_plain_tensors
 from nnlo.model.inspect.old_views import list_tensor_values
-from nnlo.model.inspect.state import has_lazy_tensors, initialize_lazy_modules
+from nnlo.model.inspect.state import has_lazy_tensors, initialize_lazy_modules, preserve_state
 from nnlo.model.local_state import LocalState
+from nnlo.model.losses import Loss
 from nnlo.model.replica import place_model
 from nnlo.model.step import enter_training_mode
+from nnlo.runtime.rng import isolated_rng
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.tensors.loading.new_buffers import note_built_buffers
+from nnlo.tensors.loss_modules import LossTurn, get_loss_modules, link_loss_modules, name_loss_module
+from nnlo.tensors.named import named_loss_buffers
 from nnlo.tensors.ownership import BorrowedModel
-from nnlo.tensors.placement import HOST, copy_to, device_of
+from nnlo.tensors.placement import HOST, copy_to, deep_copy, device_of, list_attribute_tensors, move_attributes
 from nnlo.tensors.sharded import has_shards
-from nnlo.torch_compat import accumulation_hooks, backward_hooks
+from nnlo.torch_compat import accumulation_hooks, backward_hooks, own_buffers
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import seed_construction
 
@@ -234,4 +245,67 @@ async def collect_local_state(transport: Transport, state: LocalState) -> bool:
         with suppress(PeerLost):
             state.load_state_dict(await channel.receive_tree(f"peer {senders[0]}"))
             return True
+    return False
+
+
+def borrow_loss_modules(
+    transport: Transport, job: JobPlan, module: nn.Module, loan: ExitStack, turn: LossTurn | None = None
+) -> Loss:
+    """Link the loss modules to a rank's model; returns the loss that has them.
+
+    Closing `loan` gives them back, with their new values, on the devices that they came from. A virtual rank beside
+    rank 0, which runs within a `turn`, gets state of its own.
+    """
+    if transport.shares_process and transport.rank > 0:  # it has the model and the loss of rank 0
+        return job.loss
+    models = list_models(job, transport.rank, module)
+    loss = job.loss
+    modules = given = find_loss_modules(loss, models)
+    if turn and given.roots:
+        shared = [loss.step, *(part for model in models for part in (*model.modules(), *model.parameters()))]
+        with suppress(Exception):  # such as an object with an open file, with which the ranks then take turns
+            loss = deep_copy(loss, {id(part): part for part in shared})
+        modules = replace(find_loss_modules(loss, models), turn=turn)
+        for owner in modules.owners.values():
+            if any(owner is other for other in given.owners.values()):
+                _separate_state(owner, turn)
+    loan.enter_context(link_loss_modules(module, modules))
+    for root in modules.roots.values():
+        loan.callback(BorrowedModel(root).give_back)
+    return loss
+
+
+def _separate_state(owner: nn.Module, turn: LossTurn) -> None:
+    buffers = own_buffers(owner)
+    for name in buffers.keys():  # noqa: SIM118 (TorchScript's table cannot be iterated)
+        turn.separate(buffers, name, deep_copy)
+    for name, value in list_attributes(owner).items():
+        if list_plain_tensors(value):
+            turn.separate(vars(owner), name, deep_copy)
+
+
+def place_loss_modules(job: JobPlan, module: nn.Module, sample: ProbeBatch | None) -> None:
+    """Move the loss modules to the model's device. Raises OptionsError.
+
+    A function may mean to call its module where that is, so such a module follows only if a first pass asks for it.
+    """
+    device = device_of(module)
+    modules = get_loss_modules(module)
+    is_object = not inspect.isroutine(job.loss.function)
+    for name, root in modules.roots.items():
+        tensors: list[Tensor] = [*root.buffers(), *list_attribute_tensors(root)]
+        if all(tensor.device == device for tensor in tensors):
+            continue
+        is_given = is_object and name.startswith(name_loss_module("loss")[:-1])
+        if is_given or sample is None or not _runs_in_place(job, module, sample):
+            place_model(root, device)
+            move_attributes(root, device)
+
+
+def _runs_in_place(job: JobPlan, module: nn.Module, sample: ProbeBatch) -> bool:
+    """Whether the step works with the loss modules where they are, and leaves their buffers there."""
+    devices = {name: buffer.device for name, buffer in named_loss_buffers(module).items()}
+    with suppress(Exception), isolated_rng(0), preserve_state(module):
+        run_loss(job, module, sample)
+        return all(buffer.device == devices.get(name) for name, buffer in named_loss_buffers(module).items())
     return False

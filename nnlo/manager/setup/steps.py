@@ -32,7 +32,6 @@ from nnlo.manager.facts import warn_of_unread_options
 from nnlo.manager.order.columns import find_earlier_order, order_columns
 from nnlo.manager.order.generator_state import start_generator, start_replay_check
 from nnlo.manager.order.sample_order import choose_order
-from nnlo.manager.order.shard_check import check_shards
 from nnlo.manager.outputs import prepare_exports
 from nnlo.manager.provenance import (
     describe_provenance,
@@ -40,7 +39,7 @@ from nnlo.manager.provenance import (
     fingerprint_validation_data,
     note_training,
 )
-from nnlo.manager.schedule_check import count_epoch_steps
+from nnlo.manager.schedule_check import check_shards, count_epoch_steps
 from nnlo.manager.session import ReadyRank, Session, Start, TrainingResult, try_schedulers
 from nnlo.manager.setup.agree import agree
 from nnlo.manager.setup.attributes import follow_state
@@ -48,10 +47,15 @@ from nnlo.manager.setup.batch_cut import prepare_shares, prepare_sizes
 from nnlo.manager.setup.division.late import plan_late_trial
 from nnlo.manager.setup.generator_setup import follow_torch_group
 from nnlo.manager.setup.lightning import attach_stand_ins, count_optimizer_steps, list_stand_ins, warn_of_hooks
-from nnlo.manager.setup.loss_modules import borrow_loss_modules, place_loss_modules
 from nnlo.manager.setup.loss_rule import choose_loss_rule, read_as_one_batch
 from nnlo.manager.setup.norms import plan_norms
-from nnlo.manager.setup.own_model import borrow_model, list_models, shape_and_place
+from nnlo.manager.setup.own_model import (
+    borrow_loss_modules,
+    borrow_model,
+    list_models,
+    place_loss_modules,
+    shape_and_place,
+)
 from nnlo.manager.setup.probe import refuse_unused_methods
 from nnlo.manager.setup.scale import fit_scale, warn_of_few_batches
 from nnlo.manager.setup.schedulers import adopt_schedulers, settle_intervals
