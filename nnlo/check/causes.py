@@ -175,7 +175,11 @@ def _meet(alone: ObservedStep, ranks: Sequence[ObservedStep]) -> Iterator[_Meeti
     An event is skipped if the ranks reach its place another number of times. Ranks that never reach the place, as when
     they have no samples, are left out of the pair.
     """
-    expected, *of_ranks = map(_group_events, (alone, *ranks))
+    by_place: list[dict[Place | str, list[Event]]] = [{} for _ in (alone, *ranks)]
+    for groups, step in zip(by_place, (alone, *ranks), strict=True):
+        for event in step.events:
+            groups.setdefault(event.place, []).append(event)
+    expected, *of_ranks = by_place
     counts: Counter[Place | str] = Counter()
     for event in alone.events:
         calls = [own[event.place] for own in of_ranks if event.place in own]
@@ -184,13 +188,6 @@ def _meet(alone: ObservedStep, ranks: Sequence[ObservedStep]) -> Iterator[_Meeti
             matches = [] if isinstance(event, LossCall) else compare_all(event.arrays, [own.arrays for own in events])
             yield _Meeting(event, events, matches)
         counts[event.place] += 1
-
-
-def _group_events(step: ObservedStep) -> dict[Place | str, list[Event]]:
-    events: dict[Place | str, list[Event]] = {}
-    for event in step.events:
-        events.setdefault(event.place, []).append(event)
-    return events
 
 
 def _differs(meeting: _Meeting) -> bool:

@@ -323,12 +323,9 @@ def find_own_generators() -> None:
     foreign += [value for namer in namers for value in getattr(namer, "__dict__", {}).values()]
     with RNG_LOCK:
         for item in objects:
-            if _is_generator(type(item)) and not any(item is other for other in foreign):
+            is_generator = type(item) is random.Random or issubclass(type(item), np.random.BitGenerator)
+            if is_generator and not any(item is other for other in foreign):
                 _own_generators.setdefault(item, _digest(item))
-
-
-def _is_generator(kind: type) -> bool:
-    return kind is random.Random or issubclass(kind, np.random.BitGenerator)
 
 
 def _digest(generator: Any) -> int:

@@ -94,24 +94,21 @@ def end_children() -> None:
             child.kill()
 
 
-def exit_process(code: int, finalizes: bool = True) -> NoReturn:
-    """Kill all child processes, and exit without running the script's clean-up. Call it on the main thread."""
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # torch raises an error for a loader process that is killed
-    end_children()
-    mpi = sys.modules.get("mpi4py.MPI")
-    if finalizes and mpi and mpi.Is_initialized() and not mpi.Is_finalized():
-        mpi.Finalize()
-        signal.signal(signal.SIGALRM, signal.SIG_DFL)
-        signal.alarm(_EXIT_SECONDS)  # in case the destructor of a library waits for the script's threads
-        ctypes.PyDLL(None).exit(code)  # MPICH takes leave of its launcher in an exit handler of C
-    os._exit(code)
-
-
 def exit_on(number: signal.Signals, get_code: Callable[[], int], finalizes: bool = True) -> None:
     """Install a handler by which signal `number` exits this process with `get_code()`. Forks do not inherit it."""
 
     def handle(*_: object) -> None:
-        exit_process(get_code(), finalizes)
+        """Kill all child processes, and exit without running the script's clean-up."""
+        code = get_code()
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # torch raises an error for a loader process that is killed
+        end_children()
+        mpi = sys.modules.get("mpi4py.MPI")
+        if finalizes and mpi and mpi.Is_initialized() and not mpi.Is_finalized():
+            mpi.Finalize()
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+            signal.alarm(_EXIT_SECONDS)  # in case the destructor of a library waits for the script's threads
+            ctypes.PyDLL(None).exit(code)  # MPICH takes leave of its launcher in an exit handler of C
+        os._exit(code)
 
     signal.signal(number, handle)
     reset_in_children(lambda: signal.signal(number, signal.SIG_DFL))

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -51,15 +52,6 @@ Reread = Callable[[], Rereading]
 class Judgement(NamedTuple):
     code: int
     text: str
-
-
-class _Difference(NamedTuple):
-    """A step at which the runs differ: its index, the relative distance, the sentence to print, the diagnosis."""
-
-    step: int
-    distance: float
-    fact: str
-    finding: Finding
 
 
 def judge_failure(record: Record, where: str, draws: Finding | None = None) -> Judgement:
@@ -186,11 +178,12 @@ def _judge_difference(
     distance = distances[step][0 if is_of_weights else 1]
     size = f"by {distance:.2g} of their length" if math.isfinite(distance) else "in kind or are not finite"
     fact = f"the {'weights' if is_of_weights else 'gradients'} of step {step + 1} differ {size} {_compared(ranks)}"
+    confirm = partial(_judge_by_repeating, alone, repeat, step, distance, fact)
     if not is_of_weights and (finding := blame_state(alone, ranks, rereading)):
         if any(state.is_generator for state in (rereading.dataset, rereading.collate_fn) if state):
             return Judgement(DIFFERS, f"differs: {fact}\n{finding}")
         # What looks like a cursor may be a generator that each call makes without a seed.
-        return _judge_by_repeating(alone, _Difference(step, distance, fact, finding), repeat)
+        return confirm(finding)
     if draws and step == first:
         finding = describe_draws(draws)
     elif is_of_weights:
@@ -204,7 +197,7 @@ def _judge_difference(
         doubt += "; the check aligns more without micro_batch" if "micro_batch" in alone.options else ""
         cure = _suggest_whole_collation(alone, ranks)
         return Judgement(CANNOT_TELL, f"cannot tell: {fact}, but {doubt}\nit begins {finding.place}{cure}")
-    return _judge_by_repeating(alone, _Difference(step, distance, fact, finding), repeat)
+    return confirm(finding)
 
 
 def _list_aligned_steps(alone: Record, lines: Sequence[str], first: int, steps: int) -> range:
@@ -220,9 +213,10 @@ def _list_aligned_steps(alone: Record, lines: Sequence[str], first: int, steps: 
     return range(0)
 
 
-def _judge_by_repeating(alone: Record, difference: _Difference, repeat: Repeat) -> Judgement:
+def _judge_by_repeating(
+    alone: Record, repeat: Repeat, step: int, distance: float, fact: str, finding: Finding
+) -> Judgement:
     """Return the verdict on a difference, after rerunning the single process to rule out chance and rounding."""
-    step, distance, fact, finding = difference
 
     def doubt(reason: str) -> Judgement:
         return Judgement(CANNOT_TELL, f"cannot tell: {fact}, but {reason}\nunless that explains it, {finding}")
@@ -236,8 +230,7 @@ def _judge_by_repeating(alone: Record, difference: _Difference, repeat: Repeat) 
         if (moved := _measure_up_to(alone, disturbed, step)) <= TOLERANCE:
             continue
         if _measure_up_to(alone, repeat(0), step) > TOLERANCE:
-            fix = "give every generator a fixed seed, and resume from no file"
-            reason = f"two runs in one process differ too: {fix}"
+            reason = "two runs in one process differ too: give every generator a fixed seed, and resume from no file"
             return Judgement(CANNOT_TELL, f"cannot tell: {fact}, but {reason}")
         moves_forward_pass = (
             step < len(disturbed.steps) and not locate(alone, [disturbed], step, Rereading()).is_in_backward

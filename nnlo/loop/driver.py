@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
-from dataclasses import astuple
+from dataclasses import astuple, dataclass, field
 from functools import partial
 from typing import Any, NoReturn
 
@@ -48,6 +48,7 @@ from nnlo.training.history import History
 from nnlo.training.seeds import JobSeeds
 
 
+@dataclass(eq=False, repr=False)
 class RoleDriver:
     """Owns this process's role coroutines, which are paused while the script runs, and resumes them on demand.
 
@@ -69,26 +70,18 @@ class RoleDriver:
         log: Ends the log that `init` was asked for. It is closed after the clean-ups, which may still write to it.
     """
 
-    servers: ScriptRelay
-    roles: LoopRoles
+    _world: World
+    _topology: Topology
+    _devices: DeviceArguments
+    _objects: LoopObjects
+    _build_manager: Callable[[Length, JobSeeds], MPIManager] | None  # until the training has ended
+    _process_group: GroupOptions | None
+    servers: ScriptRelay = field(init=False)
+    roles: LoopRoles = field(init=False)
 
-    def __init__(
-        self,
-        world: World,
-        topology: Topology,
-        devices: DeviceArguments,
-        objects: LoopObjects,
-        build_manager: Callable[[Length, JobSeeds], MPIManager],
-        process_group: GroupOptions | None,
-    ) -> None:
-        self._process_group = process_group
-        self.has_asked_for_group = process_group is not None
+    def __post_init__(self) -> None:
+        self.has_asked_for_group = self._process_group is not None
         self._had_group = False  # when the training began
-        self._world = world
-        self._topology = topology
-        self._devices = devices
-        self._objects = objects
-        self._build_manager: Callable[[Length, JobSeeds], MPIManager] | None = build_manager
         self._session: Session | None = None
         self._wanted: tuple[Length, tuple[Any, ...]] | None = None
         self._swallowed: BaseException | None = None
@@ -102,14 +95,14 @@ class RoleDriver:
         self.group: WorkerGroup | None = None
         self.stream = 0
         self.resumes = 0
-        self.has_remote_server = not world.hosts_coordinator
+        self.has_remote_server = not self._world.hosts_coordinator
         self.history: History | None = None
         self.files: OutputFiles | None = None
         self.is_open = True
         self.is_running = False
         self._running_since = 0.0
         self._parent_only = ParentOnly(self._detach)
-        self._coroutines = world.start(self._run_rank)
+        self._coroutines = self._world.start(self._run_rank)
         self._early_warnings = self.at_end.enter_context(RunWarnings())
         self._send(None)
         if not self._background.can_run:

@@ -96,7 +96,9 @@ class OptimizerLink:
     """
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
-        self.first = optimizers[0] if optimizers else _build_dummy()
+        self.first = optimizers[0] if optimizers else torch.optim.SGD([torch.zeros(1, device="cpu")])
+        if not optimizers:
+            self.first.defaults["lr"] = self.first.param_groups[0]["lr"] = math.nan  # which the constructor rejects
         self.stand_in = LoopOptimizer(optimizers or [self.first])
         self.settings = GroupSettings(self.first)
         self.initial_rate = float(self.first.param_groups[0].get("initial_lr") or read_rate(self.first))
@@ -116,13 +118,6 @@ class OptimizerLink:
         return math.nan if self._last_rate is None else float(self._last_rate)
 
 
-def _build_dummy() -> Optimizer:
-    optimizer = torch.optim.SGD([torch.zeros(1, device="cpu")])
-    optimizer.defaults["lr"] = math.nan  # which the constructor rejects
-    optimizer.param_groups[0]["lr"] = math.nan
-    return optimizer
-
-
 def read_rate(optimizer: Optimizer) -> float:
     """Return the learning rate of the first parameter group; NaN if it has none."""
     rate = optimizer.param_groups[0].get("lr")
@@ -131,9 +126,7 @@ def read_rate(optimizer: Optimizer) -> float:
 
 def _with_initial_rate(group: Mapping[str, Any]) -> dict[str, Any]:
     """Return a copy of a parameter group whose "lr" is the rate from before any scheduler changed it."""
-    if group.get("initial_lr"):
-        return {**group, "lr": group["initial_lr"]}
-    return dict(group)
+    return {**group, "lr": group["initial_lr"]} if group.get("initial_lr") else dict(group)
 
 
 def make_cloner(optimizer: Optimizer, module: nn.Module) -> Callable[[nn.Module], Optimizer]:

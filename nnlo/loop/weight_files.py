@@ -100,7 +100,14 @@ def _read_shards(model: nn.Module, path: Path) -> None:
             f"{path}: a sharded model reads its parts from a {_SAFETENSORS} file: save the weights in that format"
         )
     state = read_state_dict(model)
-    stored = _locate_tensors(path, state)
+    stored: dict[str, StoredTensor] = {}  # with the names and dtypes that the tensors had in the model's state
+    for key, tensor in read_header(path)[0].items():
+        name, dtype = parse_encoded_name(key)
+        if name.endswith(".real_imag") and name not in state:
+            name = name.removesuffix(".real_imag")
+            dtype = tensor.dtype.to_complex()
+        stored[name] = tensor if dtype is None else tensor.join_elements(dtype)
+
     found = {id(value) for name, value in state.items() if name in stored}  # tied weights are stored once
     _check_names(path, "the file has no", (name for name, value in state.items() if id(value) not in found))
     _check_names(path, "the model has no", (name for name in stored if name not in state))
@@ -110,19 +117,6 @@ def _read_shards(model: nn.Module, path: Path) -> None:
     for name, tensor in stored.items():
         copy_overlap(state[name], tensor, [0] * len(tensor.shape))
     run_load_hooks(model)
-
-
-def _locate_tensors(path: Path, state: Mapping[str, Any]) -> dict[str, StoredTensor]:
-    """The tensors in a file, with the names and dtypes that they had in the model's state."""
-    stored, _ = read_header(path)
-    tensors = {}
-    for key, tensor in stored.items():
-        name, dtype = parse_encoded_name(key)
-        if name.endswith(".real_imag") and name not in state:
-            name = name.removesuffix(".real_imag")
-            dtype = tensor.dtype.to_complex()
-        tensors[name] = tensor if dtype is None else tensor.join_elements(dtype)
-    return tensors
 
 
 def _check_names(path: Path, fault: str, names: Iterable[str]) -> None:

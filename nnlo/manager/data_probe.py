@@ -469,8 +469,7 @@ async def check_same_files(transport: Transport, files: Sequence[str], flag: str
     names = [os.path.basename(file) for file in files]
     by_rank = await all_gather_object(transport, [len(files), digest_value(names), socket.gethostname()])
     counts, _, hosts = zip(*by_rank, strict=True)
-    odd_rank = next((rank for rank, entry in enumerate(by_rank) if entry[:2] != by_rank[0][:2]), None)
-    if odd_rank is not None:
+    if odd_rank := _find_other([entry[:2] for entry in by_rank]):
         ranks = transport.job_ranks
         fault = (
             f"rank {ranks[odd_rank]} has a list of {counts[odd_rank]} files, "

@@ -11,7 +11,7 @@ import numpy as np
 
 from nnlo.algos import Pattern
 from nnlo.checkpoint.store import CheckpointStore
-from nnlo.comm.agreement import run_and_broadcast, run_on_all
+from nnlo.comm.agreement import raise_on_all, run_and_broadcast, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.data.base import Data
@@ -54,7 +54,6 @@ from nnlo.manager.order.file_samples import (
 )
 from nnlo.manager.setup.generator_setup import plan_generator
 from nnlo.model import user_code
-from nnlo.topology import Node
 from nnlo.training.job import BUFFER_BYTES
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import SeedPurpose, derive_seed
@@ -79,7 +78,12 @@ async def plan_training_data(transport: Transport, job: JobPlan) -> TrainingData
         data.processes.seed = derive_seed(job.seed, SeedPurpose.LOADERS)
         data.processes.is_shared = isinstance(transport, VirtualTransport) and job.topology.size > 2
     if job.collates_whole:
-        await run_on_all(transport, partial(_require_collation, data))
+        has_collation = data.makes_batches or (isinstance(data, DatasetData) and not data.indexes_arrays)
+        fault = (
+            "--collate-whole has no effect, since the batches are rows of arrays or files: drop it, or give a "
+            "DataLoader with a collate_fn"
+        )
+        await raise_on_all(transport, None if has_collation else OptionsError(fault))
     if data.makes_batches:
         plan = await plan_generator(transport, job, data, unsharded_copy(job, data), is_classification(job))
     elif isinstance(data, DatasetData):
@@ -98,15 +102,6 @@ async def plan_training_data(transport: Transport, job: JobPlan) -> TrainingData
     if fixed_size and transport.rank == 0:
         warn_of_uneven_parts(min(job.data.batch_size, plan.samples), shares, fixed_size)
     return replace(plan, cut=cut)
-
-
-def _require_collation(data: Data) -> None:
-    """Raises OptionsError if no code of the user's makes the batches. Those of a generator are always made whole."""
-    if not (data.makes_batches or (isinstance(data, DatasetData) and not data.indexes_arrays)):
-        raise OptionsError(
-            "--collate-whole has no effect, since the batches are rows of arrays or files: drop it, or give a "
-            "DataLoader with a collate_fn"
-        )
 
 
 async def index_training_data(
@@ -173,7 +168,8 @@ def _scatter_split(job: JobPlan, index: SampleIndex, held_out: SampleIndex) -> t
 
 async def _plan_dataset(transport: Transport, job: JobPlan, data: DatasetData) -> TrainingDataPlan:
     """The plan for a map-style dataset: its batches are numbered like those of files."""
-    await run_on_all(transport, partial(_refuse_file_options, job))
+    fault = "--train-data is for files, and the training data are a dataset: drop it"
+    await raise_on_all(transport, OptionsError(fault) if job.train_files else None)
     index, held_out = await index_training_data(transport, job, data)
     collates_whole = job.collates_whole and job.divides_batches
     reader = 0 if collates_whole and job.splits_batches else data.worker
@@ -287,11 +283,6 @@ def _make_locator(job: JobPlan, data: Data, pools: tuple[int, ...]) -> BatchLoca
     return BatchLocator(data.worker, data.num_workers, pools[0], data.num_workers, is_lockstep)
 
 
-def _refuse_file_options(job: JobPlan) -> None:
-    if job.train_files:
-        raise OptionsError("--train-data is for files, and the training data are a dataset: drop it")
-
-
 def require_full_batch(data: Data, batches: int, flag: str) -> None:
     if not batches:
         raise DataError(f"{flag}: drop_last leaves no batch of {data.batch_size} samples: lower the batch size")
@@ -322,8 +313,13 @@ async def _plan_files(transport: Transport, job: JobPlan, data: Data) -> Trainin
     drop_last = job.config.data.drop_last
     shuffle = WindowShuffle(own_index.samples, data.batch_size, min(buffer, own_index.samples), seed, drop_last)
     grain = max(1, min(buffer, index.samples) // data.batch_size)
+    # A master measures the accuracy on all training samples, and a worker on its own or on an equal share.
     measured_index = own_index if node.worker else index
-    measured = _measured_batches(node, data, measured_index, sample, shuffle.buffer, whole=bool(parts))
+    in_order = SequentialOrder.of(measured_index.samples, data.batch_size, shuffle.buffer)
+    part, count = (data.worker, data.num_workers) if node.worker and not parts else (0, 1)
+    reader = copy.copy(data)  # threads may still be reading ahead through the original
+    measure = plan_sequential_loader(reader, measured_index, in_order, sample.without_rows(), sample.bytes_per_sample)
+    measured = BatchRange(measure, in_order.batches * part // count, in_order.batches * (part + 1) // count)
     pools = tuple(count_training_batches(part.samples, data.batch_size, drop_last) for part in parts or [index])
     samples = index.samples
     if drop_last:
@@ -389,24 +385,6 @@ def _partition_samples(
     if split.name == "shared" and not job.cycles_data:
         return []
     return split.parts(data, index, job.topology.workers, derive_seed(job.seeds.split, SeedPurpose.PARTS), classes)
-
-
-def _measured_batches(
-    node: Node, data: Data, index: SampleIndex, sample: ProbeBatch, buffer: int, whole: bool
-) -> BatchRange:
-    """The training samples on which a rank measures accuracy: all on a master, an equal share on a worker.
-
-    With `whole`, `index` is the worker's own, so all of it counts. The samples are read through a copy of `data`, since
-    threads may still be reading ahead through the original.
-    """
-    order = SequentialOrder.of(index.samples, data.batch_size, buffer)
-    first = 0
-    stop = order.batches
-    if node.worker and not whole:
-        first = order.batches * data.worker // data.num_workers
-        stop = order.batches * (data.worker + 1) // data.num_workers
-    make_loader = plan_sequential_loader(copy.copy(data), index, order, sample.without_rows(), sample.bytes_per_sample)
-    return BatchRange(make_loader, first, stop)
 
 
 def _split_samples(job: JobPlan, index: SampleIndex, kept: dict[str, FileSplit]) -> tuple[SampleIndex, SampleIndex]:

@@ -77,9 +77,17 @@ async def plan_exchange(transport: Transport, job: JobPlan, device: str) -> tupl
     of_workers = {node.rank: places[node.rank] for node in job.topology.nodes if node.worker}
     on_cpu = {device == CPU for device, _ in of_workers.values()}
     workers = WorkerPlaces({rank: host for rank, (_, host) in of_workers.items()}, use_devices=False in on_cpu)
-    plan = await run_on_all(transport, partial(_check_algorithm, job, workers.use_devices))
+
+    def check_algorithm() -> ExchangePlan:
+        job.algorithm.check(job.topology.workers, job.epochs)
+        check_facts(job, {GPU: workers.use_devices})
+        return ExchangePlan.of(job.algorithm, job.topology.workers)
+
+    plan = await run_on_all(transport, check_algorithm)
     if len(on_cpu) > 1:
-        await run_on_all(transport, partial(_check_mixed_devices, job))
+        has_votes = job.algorithm.pattern is Pattern.COLLECTIVE and job.collective.draws_in_merge
+        fault = "CPUs and GPUs would decide tied votes differently: give all workers the same --device"
+        await raise_on_all(transport, OptionsError(fault) if has_votes else None)
     return plan, workers
 
 
@@ -249,17 +257,6 @@ async def place_centre(transport: Transport, job: JobPlan, context: RankContext,
     if job.topology.servers > 1:
         return context
     return await (_share_on_device if workers.use_devices else _share_in_memory)(context, job)
-
-
-def _check_algorithm(job: JobPlan, uses_devices: bool) -> ExchangePlan:
-    job.algorithm.check(job.topology.workers, job.epochs)
-    check_facts(job, {GPU: uses_devices})
-    return ExchangePlan.of(job.algorithm, job.topology.workers)
-
-
-def _check_mixed_devices(job: JobPlan) -> None:
-    if job.algorithm.pattern is Pattern.COLLECTIVE and job.collective.draws_in_merge:
-        raise OptionsError("CPUs and GPUs would decide tied votes differently: give all workers the same --device")
 
 
 def _can_use_shared_store(group: Transport, job: JobPlan, plan: ExchangePlan) -> bool:

@@ -29,28 +29,18 @@ async def check_shared_folder(transport: Transport, base: Path) -> None:
 
 
 async def save_shards(workers: Transport, base: Path, objects: LoopObjects, state: Tree) -> tuple[Tree, list[Any]]:
-    """Write this worker's shards of the model and of the script's `state`.
-
-    Returns:
-        The state with references to the shards, and the drafts of all workers for rank 0 to adopt.
-    """
+    """Write this worker's shards; return the script's `state` with references to them, and all workers' drafts."""
     weights = {name: parameter for name, parameter in objects.module.named_parameters() if is_sharded(parameter)}
     if workers.rank == 0 and objects.distributed.holds_gradients:
         warn_once("the last checkpoint lacks the gradients that FSDP holds back within no_sync: end with a step")
     shards: dict[str, Tree] = {}
     state = split_shards(state | {"sharded_weights": weights}, shards)
-    return state, await _write_shards(workers, base, shards)
-
-
-async def _write_shards(workers: Transport, base: Path, shards: dict[str, Tree]) -> list[Any]:
-    """Write this worker's shards, and return all workers' drafts. On a full disk, make room and try again."""
     own = write_shard(base, workers.rank + 1, shards)
-    while True:
+    while True:  # on a full disk, make room and try again
         drafts = await all_gather_object(workers, own)
-        if not any(draft["lacks_room"] for draft in drafts):
-            return drafts
-        if not await run_and_broadcast(workers, CheckpointStore(base).make_room):
-            return drafts
+        lacks_room = any(draft["lacks_room"] for draft in drafts)
+        if not (lacks_room and await run_and_broadcast(workers, CheckpointStore(base).make_room)):
+            return state, drafts
         if own["lacks_room"]:
             own = write_shard(base, workers.rank + 1, shards)
 

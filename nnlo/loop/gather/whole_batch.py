@@ -183,7 +183,14 @@ class BatchGatherer:
                     f"gather: the workers' parts have the shapes ({first}) and ({second}), which cannot be joined by "
                     f"rows: {self._name_cure()}"
                 )
-        joined = join_with_gradients(parts, own, self._make_backflow(peers, parts[0].counts[parts[0].worker]))
+        state = self._state
+        has_samples = parts[0].counts[parts[0].worker]
+
+        def is_counted() -> bool:  # a loss may cover several batches, so its weight decides where it is known
+            return has_samples if state.loss_weight is None else state.loss_weight > 0
+
+        backflow = Backflow(partial(self._exchange_gradients, peers), lambda: state.loss_weight is not None, is_counted)
+        joined = join_with_gradients(parts, own, backflow)
         # A reentrant checkpoint gathers without gradients now, and with them in the backward pass.
         if is_in_autograd_function() or any(tensor.requires_grad for tensor in joined):
             self._state.has_gathered = self._state.has_gathered_outputs = True
@@ -211,21 +218,6 @@ class BatchGatherer:
         )
 
     # The backward pass.
-
-    def _make_backflow(self, peers: Sequence[int], has_samples: bool) -> Backflow:
-        """Return the callbacks with which a gather's backward pass sums the gradients over the workers.
-
-        A loss may cover several batches, so its weight, where known, overrides `has_samples`.
-        """
-        state = self._state
-
-        def is_counted() -> bool:
-            return has_samples if state.loss_weight is None else state.loss_weight > 0
-
-        def is_training() -> bool:
-            return state.loss_weight is not None
-
-        return Backflow(partial(self._exchange_gradients, peers), is_training, is_counted)
 
     def _exchange_gradients(
         self, peers: Sequence[int], rows: Tensor, flags: list[bool], is_derivative: bool

@@ -297,7 +297,7 @@ class LoopValidation(ValidationScheduler):
         return bool(self._links.arrived)
 
     def sources(self) -> list[Waitable]:
-        claims = self._links.dispatcher.sources() if self._links.dispatcher else []
+        claims = self._links.dispatcher.channels if self._links.dispatcher else []
         return [*claims, *self._links.heartbeats.channels]
 
     def collect(self) -> None:
@@ -479,25 +479,22 @@ class BatchDispatcher:
     """On rank 0, hands out batch indices to the workers as they ask; `workers` are peer ids in `transport`."""
 
     def __init__(self, transport: Transport, workers: Sequence[int]) -> None:
-        self._channels = [transport.channel(peer, tags.BATCH_CLAIMS, HEADER_BYTES) for peer in workers]
-        for channel in self._channels:
+        self.channels = [transport.channel(peer, tags.BATCH_CLAIMS, HEADER_BYTES) for peer in workers]
+        for channel in self.channels:
             channel.post_recv()
         self._passes: dict[tuple[int, int], tuple[int, int]] = {}  # the batches assigned in turn, and the next one
 
-    def sources(self) -> list[Waitable]:
-        return list(self._channels)
-
     def answer(self) -> None:
         """Answer each request that has arrived with the next range of unassigned batches. Does not block."""
-        for channel in [channel for channel in self._channels if channel.ready]:
+        for channel in [channel for channel in self.channels if channel.ready]:
             try:
                 request = channel.recv_header()
             except PeerLost:  # the master finds that out on its own channels
-                self._channels.remove(channel)
+                self.channels.remove(channel)
                 continue
             key = (request.version, request.epoch)
             in_turn, first = self._passes.get(key, (request.first, request.first))
-            count = max(0, -(-(request.count - first) // (_SPANS_PER_WORKER * len(self._channels))))
+            count = max(0, -(-(request.count - first) // (_SPANS_PER_WORKER * len(self.channels))))
             self._passes[key] = (in_turn, first + count)
             channel.post_recv()
             channel.send_header(Header(Kind.REPLY, samples=in_turn, first=first, count=count))

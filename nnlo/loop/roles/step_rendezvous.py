@@ -26,7 +26,7 @@ models of DDP or FSDP2, and calls such as `run.mean` have collectives of their o
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import InitVar, dataclass
 from enum import IntEnum
 from functools import cached_property
 from typing import TypeVar
@@ -123,6 +123,7 @@ class PostponedEnd:
     record: list[float] | None = None
 
 
+@dataclass(eq=False, repr=False)
 class StepRendezvous:
     """Begins each collective call of the script with a `Meeting`, in which the workers compare their calls.
 
@@ -142,23 +143,18 @@ class StepRendezvous:
         exit_code: The code with which this worker's script is exiting, if any.
     """
 
-    def __init__(
-        self,
-        transport: CollectiveTransport,
-        engine: LoopEngine,
-        watchdog: Watchdog,
-        record_size: int,
-        distributed: DistributedModels,
-        norm_names: NormNames,
-    ) -> None:
-        self._norm_names = norm_names
-        self._distributed = distributed
-        self.transport = transport
-        self._engine = engine
-        self.waiting = engine.waiting
-        self._deadlock_watch = DeadlockWatch(transport, watchdog)
+    transport: CollectiveTransport
+    _engine: LoopEngine
+    watchdog: InitVar[Watchdog]
+    record_size: InitVar[int]
+    _distributed: DistributedModels
+    _norm_names: NormNames
+
+    def __post_init__(self, watchdog: Watchdog, record_size: int) -> None:
+        self.waiting = self._engine.waiting
+        self._deadlock_watch = DeadlockWatch(self.transport, watchdog)
         self._padding = [0.0] * record_size
-        self._meeting = open_meeting(transport, RECORD + 2 * record_size + 1)
+        self._meeting = open_meeting(self.transport, RECORD + 2 * record_size + 1)
         columns = self._meeting.heads
         self._rows: Rows = columns[:, : RECORD + record_size]
         self._postponed_records = columns[:, RECORD + record_size : -1]

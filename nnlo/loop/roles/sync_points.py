@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
 
 from nnlo.comm import tags
 from nnlo.comm.base import Transport, Waitable
@@ -106,31 +107,25 @@ class Announcer:
             channel.post(data)
 
 
+@dataclass(eq=False, repr=False)
 class Follower:
     """On a worker, receives rank 0's announcements that all have paused, runs the script, and sends its report."""
 
-    engine: LoopEngine  # once it is built
-    heartbeats: HeartbeatSender  # what the engine sends during a long step, or a validation between two steps
+    _transport: Transport
+    _handover: Handover
+    _state: LoopState
+    _optimizers: OptimizerLink
+    _layout: Layout | None  # of the centre weights, as for `Announcer`
+    _signals: SignalCatcher
+    engine: LoopEngine = field(init=False)  # once it is built
+    heartbeats: HeartbeatSender = field(init=False)  # sent during a long step, or a validation between two steps
 
-    def __init__(
-        self,
-        transport: Transport,
-        handover: Handover,
-        state: LoopState,
-        optimizers: OptimizerLink,
-        centre: Layout | None,
-        signals: SignalCatcher,
-    ) -> None:
+    def __post_init__(self) -> None:
+        transport = self._transport
         coordinator = transport.peers[tags.MASTER]
-        self._handover = handover
-        self._state = state
-        self._optimizers = optimizers
         self._trace = transport.trace
-        self._layout = centre
-        self._signals = signals
-        self._hosts_coordinator = transport.shares_process
         self._centre: Arena | None = None
-        self._notices = transport.channel(coordinator, tags.SYNC_POINTS, _count_notice_bytes(centre))
+        self._notices = transport.channel(coordinator, tags.SYNC_POINTS, _count_notice_bytes(self._layout))
         self._notices.post_recv()
         self.channel = BlobChannel(transport, coordinator, tag=tags.SCRIPT_REPORTS)
         self._arrived: Counter[int] = Counter()
@@ -172,7 +167,7 @@ class Follower:
         details["has_stepped"] = handover.has_stepped
         handover.has_stepped = False
         scored = self._state.scores.for_rank_zero
-        details["scored_weights"] = {} if self._hosts_coordinator else scored  # a hosted rank 0 reads them in place
+        details["scored_weights"] = {} if self._transport.shares_process else scored  # rank 0 reads them in place
         self._notices.post_recv()
         await self.channel.send_tree({**vars(handover.report), **details, "weights": shared if has_changed else {}})
         handover.checkpoint = CheckpointStatus(await self.channel.receive_tree("rank 0"))

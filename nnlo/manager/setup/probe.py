@@ -280,7 +280,6 @@ def _try_training(
         raise OptionsError("the step calls backward(): just return the loss, since nnlo differentiates it and steps")
     facts = _read_result(job, module, loss, result, recorder, batch)
     facts = replace(facts, passes_features=bool(plain_calls) and all(plain_calls))
-    facts = _check_loss_for_tokens(job, facts, loss, result, recorder)
     metrics = adapt_to_facts(job, facts).metrics
     if loss.step.validation:
         metrics = batch_metrics(metrics)
@@ -417,7 +416,6 @@ def inspect_validation(
 ) -> StepFacts:
     """What the `result` of a validation step shows, but for the threshold. Raises OptionsError."""
     facts = _read_result(job, module, loss, result, recorder, batch, validates=True)
-    facts = _check_loss_for_tokens(job, facts, loss, result, recorder)
     metrics = adapt_to_facts(job, facts).metrics
     check_metric_inputs(result, loss, metrics, validates=True)
     return replace(facts, needs_threshold=_needs_threshold(loss, metrics, result))
@@ -560,7 +558,7 @@ def _read_result(
     for name in (*step.names, *tracked):
         if name in taken or name.startswith(("val_", "weight of ", "loss of ")):
             raise OptionsError(f"the step returns '{name}', which has another meaning in the history: rename it")
-    return facts
+    return _check_loss_for_tokens(job, facts, loss, result, recorder)
 
 
 def _find_own_weight(

@@ -105,13 +105,10 @@ async def train(session: Session, transport: Transport) -> TrainingResult | None
     return await _set_up_and_run(session, transport, start)
 
 
-def _set_up_and_run(session: Session, transport: Transport, start: Start) -> Awaitable[TrainingResult | None]:
-    is_simulated = isinstance(transport, VirtualTransport) and transport.rank and not transport.shares_process
-    return _run_in_turns(session, transport, start) if is_simulated else _run_rank(session, transport, start)
-
-
-async def _run_in_turns(session: Session, transport: Transport, start: Start) -> TrainingResult | None:
-    """Virtual ranks share the modules that a step calls, so each swaps its own state in when it has its turn."""
+async def _set_up_and_run(session: Session, transport: Transport, start: Start) -> TrainingResult | None:
+    if not (isinstance(transport, VirtualTransport) and transport.rank and not transport.shares_process):
+        return await _run_rank(session, transport, start)
+    # Virtual ranks share the modules that a step calls, so each swaps its own state in when it has its turn.
     turn = LossTurn()
     try:
         return await turn.run(_run_rank(session, transport, start, turn))
