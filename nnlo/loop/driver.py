@@ -317,7 +317,12 @@ class RoleDriver:
         except Finished as finished:
             if transport.rank == 0:
                 LOG.warning("nothing is trained: %s", spell_as_keywords(str(finished), training_options()))
-            await self._restore_finished_best(transport)
+            # The checkpoint has given the scripts the last weights, which any best weights replace.
+            best = None if transport.rank else self.roles.finished_best
+            if (await all_gather_object(transport, bool(best)))[0]:
+                restore = partial(restore_best, best or {}, module, {}, untrained=self._objects.kept_with_best)
+                await run_on_all(transport, restore if best else lambda: None)
+                await self._share_weights(transport, are_best=True)
             await self._write_sharded_weights(transport)
             return
         self._objects.distributed.reshard()
@@ -327,15 +332,6 @@ class RoleDriver:
         self.history = (await all_gather_tensors(transport, result and result.history))[0]
         if self.history is not None and self.history["outcome"] in COMPLETE:
             await self._write_sharded_weights(transport)
-
-    async def _restore_finished_best(self, transport: Transport) -> None:
-        """Replace the last weights, which a finished run's checkpoint has given the scripts, with any best weights."""
-        objects = self._objects
-        best = None if transport.rank else self.roles.finished_best
-        if (await all_gather_object(transport, bool(best)))[0]:
-            restore = partial(restore_best, best or {}, objects.module, {}, untrained=objects.kept_with_best)
-            await run_on_all(transport, restore if best else lambda: None)
-            await self._share_weights(transport, are_best=True)
 
     async def _share_weights(self, transport: Transport, are_best: bool) -> None:
         """Give all ranks the final weights of rank 0, whose `are_best` counts."""

@@ -306,7 +306,12 @@ class LoopObjects:
         for kind, objects in self._at_start.items():
             state[kind] = [[_name_class(item), self._save(item)] for item in objects]
         state["meters"] = [[_name_class(item), self._save(item)] for item in self._list_meters()]
-        state["late"] = {name: self._describe_late(moments) for name, moments in self._late.items()}
+        state["late"] = {}
+        for name, moments in self._late.items():  # only the objects of the last epoch or step that has prepared any
+            within = [moment for moment in moments if moment != OUTSIDE_LOOP]
+            kept = {moment: objects for moment, objects in moments.items() if moment not in within[:-1]}
+            is_renewed = len(within) > 1
+            state["late"][name] = [{moment: list(map(self._save, kept[moment])) for moment in kept}, is_renewed]
         state["attached"] = self.list_attached()
         if lagging := read_lagging_weights(self.module):
             state["pruned"] = lagging
@@ -324,15 +329,6 @@ class LoopObjects:
             if isinstance(item, nn.Module):
                 return _save_module(item)
             return self._optimizer_states[item].read() if isinstance(item, Optimizer) else item.state_dict()
-
-    def _describe_late(self, moments: dict[str, list[Any]]) -> Tree:
-        """Return the states of one class's objects that were prepared during training, by epoch or step.
-
-        Only the objects of the last such epoch or step are saved. A flag tells whether there were several.
-        """
-        within = [moment for moment in moments if moment != OUTSIDE_LOOP]
-        kept = {moment: objects for moment, objects in moments.items() if moment not in within[:-1]}
-        return [{moment: list(map(self._save, objects)) for moment, objects in kept.items()}, len(within) > 1]
 
     def _list_meters(self) -> list[nn.Module]:
         """Return the prepared modules without parameters, such as metrics, whose state differs between workers."""

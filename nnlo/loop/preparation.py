@@ -62,7 +62,7 @@ class Preparation:
         self._driver = collectives.driver
         self._objects = collectives.state.objects
         self._fetcher = collectives.fetcher
-        self._adoption = Adoption(self._driver, self._objects, collectives, collectives.options)
+        self._adoption = Adoption(self._driver, self._objects, collectives)
         self._progress.before_start += [partial(_check_shapes, self._objects), self._adoption.check_at_start]
         self._progress.awaits_first_loss = partial(awaits_first_loss, collectives)
         self._fetcher.on_part = self._follow_late_part

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from functools import cached_property, partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Literal, Self, TypeVar, Unpack, overload
+from typing import Any, Literal, Self, TypeVar, Unpack, cast, overload
 from weakref import WeakSet
 
 from torch import Tensor, nn
@@ -484,8 +484,7 @@ class Run:
             >>> rows = run.split(torch.randint(len(x), (64,)))
             >>> run.backward(F.cross_entropy(model(x[rows]), y[rows]))
         """
-        part: T = self._drawn.split(batch)
-        return part
+        return cast(T, self._drawn.split(batch))
 
     @contextmanager
     def no_sync(self, is_active: bool = True) -> Iterator[None]:
@@ -555,8 +554,7 @@ class Run:
         Example:
             >>> accuracy = run.sum(correct) / run.sum(count)
         """
-        total: T = self._collectives.sum(value)
-        return total
+        return cast(T, self._collectives.sum(value))
 
     @outside_compiler
     def gather(self, tensor: T) -> T:
@@ -586,8 +584,7 @@ class Run:
         Example:
             >>> folder = run.broadcast(time.strftime("runs/%H-%M-%S"))
         """
-        first: T = self._collectives.broadcast(value, "calls run.broadcast()")
-        return first
+        return cast(T, self._collectives.broadcast(value, "calls run.broadcast()"))
 
     def barrier(self) -> None:
         """Wait until all workers have come here, as after the first has written a file that the others read."""

@@ -138,7 +138,12 @@ def describe_unused_defaults(algo: Algo, source: ModelSpec, defaults: Values, op
         return ""
     if not ("optimizer" in defaults or has_rate(defaults)) or defaults.get("optimizer") == MODEL_OPTIMIZER:
         return ""
-    wanted = _read_optimizer(defaults)
+    # The optimizer with which Downpour would train. It is not checked, since this run does not use it.
+    in_downpour = {"optimizer": OptimizerArguments.optimizer, **defaults, "mode": "downpour"}
+    arguments = build_options(OptimizerArguments, drop_inapplicable(in_downpour, {}, ()))
+    settings = {SETTING_ALIASES.get(name, name): value for name, value in optimizer_settings(arguments).items()}
+    kind = OPTIMIZERS.canonical(str(arguments.optimizer).lower())
+    wanted = OptimizerSpec(kind, {**OPTIMIZERS[kind].defaults, **settings})
     if isinstance(algo.mode_options, WorkerOptimizerOptions):
         flags = _advise_workers(algo.mode_options.worker_spec, wanted, options)
     elif isinstance(algo.mode_options, GemOptions) and "gem_lr" not in options:
@@ -149,15 +154,6 @@ def describe_unused_defaults(algo: Algo, source: ModelSpec, defaults: Values, op
         return ""
     given = ", ".join([wanted.name, *(f"{name}={value}" for name, value in wanted.settings.items())])
     return f"--mode {algo.mode} does not use the optimizer settings of get_model.defaults ({given}): {flags}"
-
-
-def _read_optimizer(defaults: Values) -> OptimizerSpec:
-    """The optimizer with which Downpour would train. It is not checked, since this run does not use it."""
-    in_downpour = {"optimizer": OptimizerArguments.optimizer, **defaults, "mode": "downpour"}
-    arguments = build_options(OptimizerArguments, drop_inapplicable(in_downpour, {}, ()))
-    settings = {SETTING_ALIASES.get(name, name): value for name, value in optimizer_settings(arguments).items()}
-    name = OPTIMIZERS.canonical(str(arguments.optimizer).lower())
-    return OptimizerSpec(name, {**OPTIMIZERS[name].defaults, **settings})
 
 
 def _advise_workers(used: OptimizerSpec, wanted: OptimizerSpec, options: Values) -> str:

@@ -20,7 +20,7 @@ from nnlo.comm.base import Transport
 from nnlo.comm.shutdown import ULFM_VARIABLE
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.data import Data, H5Data
-from nnlo.data.lists import FileList, resolve_files
+from nnlo.data.lists import resolve_files
 from nnlo.errors import DataError, NnloError, OptionsError, describe_error
 from nnlo.logs import LOG, announce
 from nnlo.manager import MPIManager
@@ -96,7 +96,9 @@ class HeldOutFiles:
             if resolved.scored_set is TEST_SET:
                 val_files = train_files if val_names else []
             else:
-                val_files = _list_files(resolved.val_list)
+                val_files = []
+                with suppress(DataError):  # which the training reports
+                    val_files = resolve_files(resolved.val_list, "--train-data")
                 _inspect_files(job, as_validation.add(val_files=[*val_files, *train_files][:1]))
         named = find_test_names(self.options)
         if not isinstance(job.val_data, H5Data):
@@ -203,12 +205,6 @@ def score_in_job(
 def _evaluate(manager: MPIManager) -> dict[str, float] | None:
     means = manager.evaluate()
     return None if means is None else {name.removeprefix("val_"): value for name, value in means.items()}
-
-
-def _list_files(files: FileList) -> list[str]:
-    with suppress(DataError):  # which the training reports
-        return resolve_files(files, "--train-data")
-    return []
 
 
 def _inspect_files(job: JobPlan, known: JobPlan) -> None:

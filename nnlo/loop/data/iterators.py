@@ -370,7 +370,10 @@ class Iterators:
         if new or not any(iterator.is_open or iterator is self.draining for iterator in self.of_last_loss):
             self.of_last_loss = list(new)
             self._sizes = [entry.samples for entry in new.values()]
-        ended = self._list_ended(next(iter(new), None))
+        advanced = list(self._advanced)
+        if first := next(iter(new), None):
+            advanced = advanced[advanced.index(first) + 1 :] if first in advanced else []
+        ended = [iterator for iterator in advanced if not (iterator.is_active or iterator.is_trained)]
         for left in ended:
             if left.queue.fetched == 1 and (self._sizes or left.source.trains):
                 self._sizes.append(left.queue.samples)
@@ -432,12 +435,6 @@ class Iterators:
         if new.pop(iterator, None) is None:
             new = {other: entry for other, entry in new.items() if other.source is not source}
         return new if named is iterator.queue.taken else {iterator: named, **new}
-
-    def _list_ended(self, first: LoaderIterator | None) -> list[LoaderIterator]:
-        advanced = list(self._advanced)
-        if first is not None:
-            advanced = advanced[advanced.index(first) + 1 :] if first in advanced else []
-        return [iterator for iterator in advanced if not (iterator.is_active or iterator.is_trained)]
 
     def take(self, batches: LossBatches) -> None:
         """Remove the batches of a backward pass from their queues, and mark their iterators as trained on."""

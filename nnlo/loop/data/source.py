@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import InitVar, dataclass, replace
 from functools import cache, partial
 from typing import Any
 
@@ -91,6 +91,7 @@ class PassSeeds:
         return {"number": self.number, "evaluated": self.evaluated, "generator": generator}
 
 
+@dataclass(eq=False, repr=False)
 class LoaderSource:
     """nnlo's state for one prepared DataLoader, from which it opens this worker's shard of each pass.
 
@@ -113,24 +114,19 @@ class LoaderSource:
         sizes: The sizes of the samples, by which the batches of a training pass are sorted and cut; else None.
     """
 
-    def __init__(
-        self,
-        loader: DataLoader[Any],
-        key: str,
-        trains: bool | None,
-        prefetch_depth: int | None,
-        options: ShardingOptions,
-        is_like_torchrun: bool,
-    ) -> None:
-        self.loader = loader
-        self.key = key
-        self.trains = trains
-        self.prefetch_depth = prefetch_depth
+    loader: DataLoader[Any]
+    key: str
+    trains: bool | None
+    prefetch_depth: int | None
+    options: ShardingOptions
+    is_like_torchrun: InitVar[bool]
+
+    def __post_init__(self, is_like_torchrun: bool) -> None:
+        loader, options = self.loader, self.options
         self.awaits_loss = False  # whether a batch has been fetched for training since the last loss
         way = f"state the true batch size (--batch), or {UNPREPARED}" if loader.batch_sampler is None else UNPREPARED
         self.stacks = is_plain(loader) and loader.collate_fn is default_collate
         self._layout = BatchLayout(way, self.stacks)
-        self.options = options
         self.passes = 0
         self.joins = 0
         self.is_zipped = False

@@ -58,12 +58,11 @@ class _Hook:
 
 @dataclass(eq=False)
 class Adoption:
-    """Checks DDP and FSDP models, and registers them in `LoopObjects.distributed`; `options` are the run's options."""
+    """Checks DDP and FSDP models, and registers them in `LoopObjects.distributed`."""
 
     driver: RoleDriver
     objects: LoopObjects
     collectives: Collectives
-    options: dict[str, Any]
 
     def adopt(self, model: nn.Module) -> None:
         """Register the DDP and FSDP submodules of `model`, if any. Raise OptionsError if the run cannot use them."""
@@ -105,7 +104,7 @@ class Adoption:
                 self.driver.at_end.enter_context(part.register_forward_pre_hook(lambda *_: refuse(terms.LATE_SHARDING)))
 
     def _check_options(self, is_sharded: bool) -> None:
-        options = self.options
+        options = self.collectives.options
         kind = "fully_shard" if is_sharded else "DistributedDataParallel"
         if MODES.canonical(options["mode"]) != "allreduce":
             refuse(terms.DISTRIBUTED_MODE, kind=kind, mode=options["mode"])

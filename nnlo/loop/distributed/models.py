@@ -9,6 +9,7 @@ from __future__ import annotations
 import io
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from pickle import PicklingError
 from typing import Any
 
 import torch
@@ -16,6 +17,9 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from nnlo.comm.base import Transport
+from nnlo.errors import TrainingError
+from nnlo.runtime.rng import isolated_rng
+from nnlo.storage.serialize import save_to_bytes
 from nnlo.tensors.sharded import is_sharded, list_sharded_modules
 from nnlo.torch_compat import COMPILED_MODULE
 
@@ -115,6 +119,28 @@ class DistributedModels:
             return False
         self._follow_evaluation(root, message)
         return True
+
+    def _encode_evaluation(self, root: nn.Module) -> bytes:
+        kind = self._device.type
+        autocast = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else None
+        try:
+            return save_to_bytes([*self.inputs, [module.training for module in root.modules()], autocast])
+        except (PicklingError, AttributeError, TypeError) as error:
+            raise TrainingError(
+                f"only some workers run a model that torch distributes, and its inputs cannot be sent to the others "
+                f"({error}): run it equally often on all workers"
+            ) from error
+
+    def _follow_evaluation(self, root: nn.Module, message: bytes) -> None:
+        arguments, keywords, modes, autocast = load_on_device(message, self._device)
+        with ExitStack() as contexts, torch.no_grad(), isolated_rng(0):
+            for module, training in zip(root.modules(), modes, strict=True):
+                contexts.callback(setattr, module, "training", module.training)
+                module.training = training
+            contexts.enter_context(torch.autocast(self._device.type, autocast, enabled=autocast is not None))
+            contexts.callback(setattr, self, "is_following", False)
+            self.is_following = True
+            root(*arguments, **keywords)
 
 
 def load_on_device(message: bytes, device: torch.device) -> Any:

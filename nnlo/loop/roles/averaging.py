@@ -6,6 +6,7 @@ import math
 import weakref
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
 from functools import reduce
 from itertools import compress
 from typing import Any
@@ -35,15 +36,11 @@ _SHARED_BUCKET_BYTES = 2 << 20
 _MOST_OPEN_SUMS = 8
 
 
+@dataclass(eq=False, repr=False)
 class GradientMean(Exchange):
     """All-reduces `.grad` to its weighted mean, through flat buckets. An inf or nan on one worker reaches all.
 
     The end of a round has nothing left to combine or to reject: the script has stepped by then.
-
-    Args:
-        link: Runs the all-reduces of gradients on a GPU; None if they are on the CPU and use the transport.
-        codec: Averages with the job's codec, if it has one.
-        bucket_bytes: The size of the buckets that are sent during the backward pass; 0 for no overlap.
 
     Attributes:
         is_needed: Whether averaging changes anything: there are several workers, or a codec.
@@ -53,21 +50,17 @@ class GradientMean(Exchange):
         counts_samples: Whether some worker has given these calls the weight NaN, so that the recorded weights count.
     """
 
-    def __init__(
-        self,
-        rendezvous: StepRendezvous,
-        bucket_group: CollectiveTransport,
-        link: DeviceLink | None,
-        codec: Reducer | None,
-        bucket_bytes: int,
-    ) -> None:
-        self._rendezvous = rendezvous
-        self._transport = transport = rendezvous.transport
-        self._bucket_group = bucket_group
-        self._link = link
-        self._codec = codec
-        self._bucket_bytes = bucket_bytes if codec is None or isinstance(codec, BucketedCast) else 0
-        self._shared = None if link or codec or bucket_bytes else transport.shared
+    _rendezvous: StepRendezvous
+    _bucket_group: CollectiveTransport
+    _link: DeviceLink | None  # runs the all-reduces on a GPU; None if the gradients are on the CPU
+    _codec: Reducer | None
+    _bucket_bytes: int  # the size of the buckets that are sent during the backward pass; 0 for no overlap
+
+    def __post_init__(self) -> None:
+        self._transport = transport = self._rendezvous.transport
+        self._shared = None if self._link or self._codec or self._bucket_bytes else transport.shared
+        if not (self._codec is None or isinstance(self._codec, BucketedCast)):
+            self._bucket_bytes = 0
         self._short_bytes: Bytes | None = None  # the gradient, if it is short enough to travel with the call
         self._assumed_total = 0.0  # if some worker has left out `weigh`, the sum of the weights that all go by
         self._buckets: list[GradientVector] = []
@@ -80,7 +73,7 @@ class GradientMean(Exchange):
         self._codec_scale: float | None = 1.0  # the loss scale of what is encoded, and so of the residuals
         self._extra_scale: Tensor | float | None = None
         self.parameters: dict[nn.Parameter, None] = {}
-        self.is_needed = transport.size > 1 or codec is not None
+        self.is_needed = transport.size > 1 or self._codec is not None
         self.total_weight = self.recorded_weight = self.total_recorded_weight = 0.0
         self.counts_samples = False
         self.bytes_up = self.bytes_down = 0
