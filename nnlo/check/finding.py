@@ -16,19 +16,12 @@ _FIX_MICRO_BATCHES = "give fixed_micro_batches=True (--fixed-micro-batches)"
 
 
 class Finding(NamedTuple):
-    """The diagnosis shown to the user: where the ranks begin to differ from the single-process run, and the fix.
+    """The diagnosis shown to the user: where the ranks begin to differ from the single-process run, and the fix."""
 
-    Attributes:
-        place: The location, worded to follow "it begins".
-        cure: The fix to suggest, if the check has seen the cause.
-        ruled_out: What was found to agree; shown if there is no cure.
-        is_in_backward: Whether all values of the forward pass agree, as far as the check has seen them.
-    """
-
-    place: str
-    cure: str = ""
-    ruled_out: str = ""
-    is_in_backward: bool = False
+    place: str  # worded to follow "it begins"
+    cure: str = ""  # only if the check has seen the cause
+    ruled_out: str = ""  # what was found to agree; shown if there is no cure
+    is_in_backward: bool = False  # whether all values of the forward pass agree, as far as the check has seen them
 
     def __str__(self) -> str:
         return f"it begins {self.place}\n{f'cure: {self.cure}' if self.cure else f'ruled out: {self.ruled_out}'}"

@@ -51,19 +51,12 @@ DrawsByLine = dict[str, list[Draw]]
 
 @dataclass
 class Randomness:
-    """The random draws that one run has made during one step, or while loading one batch.
+    """The random draws that one run has made during one step, or while loading one batch."""
 
-    Attributes:
-        draws: The draws from torch and from the global generators.
-        states: Checksums of the states of the script's own NumPy and Python generators that were used.
-        samples: By row in the global batch, a checksum of each sample that was read, as it is before `collate_fn`.
-        has_rows: Whether nnlo could cut the collated batch by rows.
-    """
-
-    draws: DrawsByLine = field(default_factory=dict)
-    states: set[int] = field(default_factory=set)
-    samples: dict[int, float] = field(default_factory=dict)
-    has_rows: bool = True
+    draws: DrawsByLine = field(default_factory=dict)  # from torch and from the global generators
+    states: set[int] = field(default_factory=set)  # checksums of the script's own generators that were used
+    samples: dict[int, float] = field(default_factory=dict)  # by row in the global batch, checksums before collation
+    has_rows: bool = True  # whether nnlo could cut the collated batch by rows
 
 
 class State(NamedTuple):
@@ -115,19 +108,12 @@ class LayerCall(NamedTuple):
 
 @dataclass
 class GatherCall:
-    """A recorded call of `nnlo.gather` or `run.gather`, the all-gather of the workers' rows.
+    """A recorded call of `nnlo.gather` or `run.gather`, with summaries of what it has got and returned."""
 
-    Attributes:
-        place: The file and line of the call.
-        arrays: Summaries of the tensors passed in.
-        gathered: Summaries of the tensors returned.
-        has_derivative: Whether a derivative was taken through it before the backward pass of a loss.
-    """
-
-    place: str
+    place: str  # the file and line
     arrays: list[Summary]
     gathered: list[Summary]
-    has_derivative: bool = False
+    has_derivative: bool = False  # whether one was taken through it before the backward pass of a loss
 
 
 class LossCall(NamedTuple):
@@ -145,23 +131,14 @@ Event = LayerCall | GatherCall | LossCall
 
 @dataclass
 class ObservedStep:
-    """What was recorded of one optimizer step.
+    """What was recorded of one optimizer step, and since the previous one."""
 
-    Attributes:
-        weights: The `sketch` of the weights before the step.
-        gradient: The `sketch` of the gradient.
-        events: The layer calls, gathers and losses since the previous step, in order.
-        randomness: The random draws since the previous step.
-        batches: The number of training batches fetched so far.
-        has_changed_gradients: Whether a manual step has changed the gradients before they were averaged.
-    """
-
-    weights: Numbers
-    gradient: Numbers
+    weights: Numbers  # their `sketch`, before the step
+    gradient: Numbers  # its `sketch`
     events: list[Event] = field(default_factory=list)
     randomness: Randomness = field(default_factory=Randomness)
-    batches: int = 0
-    has_changed_gradients: bool = False
+    batches: int = 0  # the training batches fetched so far
+    has_changed_gradients: bool = False  # by a manual step, before they were averaged
 
 
 @dataclass

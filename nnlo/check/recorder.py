@@ -414,15 +414,10 @@ def _try_copy(samples: Any) -> Any:
 
 
 class _Twice:
-    """Repeats each call of the dataset or of `collate_fn` with the same global random numbers.
-
-    Attributes:
-        state: The first state that a call has changed; None if no call has changed any.
-        draws: Records the random draws of the calls.
-    """
+    """Repeats each call of the dataset or of `collate_fn` with the same global random numbers."""
 
     def __init__(self, name: str, owner: Any) -> None:
-        self.state: State | None = None
+        self.state: State | None = None  # the first that a call has changed
         self.draws = Draws()
         self._roots = {name: owner}
 

@@ -27,13 +27,10 @@ _REPLACED_METHODS = ("step", "state_dict", "load_state_dict")
 
 
 class LoopOptimizer(FlatOptimizer):
-    """Presents the script's optimizers to an algorithm as a `FlatOptimizer`. The loop saves and schedules them.
-
-    Attributes:
-        take_step: Applies a flat gradient to flat weights, both of shape (n,); None if the script steps by itself.
-    """
+    """Presents the script's optimizers to an algorithm as a `FlatOptimizer`. The loop saves and schedules them."""
 
     has_known_state = False
+    #: Applies a flat gradient to flat weights; None if the script steps by itself.
     take_step: Callable[[Tensor, Tensor], None] | None = None
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:

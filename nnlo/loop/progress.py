@@ -30,15 +30,10 @@ _MOST_DEFERRED_BATCHES = 256
 
 
 class EpochPolicy(ABC):
-    """Decides what ends an epoch and where the script can resume; `nnlo.loop.epochs` has a subclass per loop kind.
+    """Decides what ends an epoch and where the script can resume; `nnlo.loop.epochs` has a subclass per loop kind."""
 
-    Attributes:
-        counts_steps: Whether the loop is `Run.steps`, in which the end of a loader does not end an epoch.
-        is_open: Whether the loop is `Run.epochs` or `Run.steps`, and has not run to its end.
-    """
-
-    counts_steps = False
-    is_open = False
+    counts_steps = False  # True for `Run.steps`, in which the end of a loader does not end an epoch
+    is_open = False  # whether the loop is `Run.epochs` or `Run.steps`, and has not run to its end
 
     def __init__(self, progress: Progress) -> None:
         self._progress = progress

@@ -132,11 +132,7 @@ async def probe(
     val: ValidationDataPlan | None,
     old_views: OldViews,
 ) -> ModelFacts:
-    """Try the model: the training step on workers, and the validation step on rank 0.
-
-    Raises:
-        OptionsError: On every rank, if a step fails, or uses a view of a weight from before the training.
-    """
+    """Try the training step on workers, and the validation step on rank 0. Raises OptionsError on every rank."""
     is_worker = job.topology.nodes[transport.rank].worker > 0
 
     def try_training() -> ModelFacts:

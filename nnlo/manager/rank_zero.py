@@ -75,29 +75,18 @@ class RunState(Protocol):
 
 @dataclass(frozen=True)
 class Reporting:
-    """Where a training reports to.
+    """Where a training reports to."""
 
-    Attributes:
-        callbacks: The user's callbacks and the stopping rules.
-        files: The output files; None to write none.
-        observation: Records the timeline and the load.
-        exports: Writes the formats of --export, once the set-up has tried them.
-    """
-
-    callbacks: Sequence[Callback]
+    callbacks: Sequence[Callback]  # the user's, and the stopping rules
     files: OutputFiles | None
-    observation: ProfilingSession
-    exports: ModelExporter | None = None
+    observation: ProfilingSession  # records the timeline and the load
+    exports: ModelExporter | None = None  # once the set-up has tried the formats of --export
 
 
 async def run_rank_zero(
     transport: Transport, job: JobPlan, context: RankContext, state: RunState, reporting: Reporting, history: History
 ) -> None:
-    """Train, fill in `history`, and write the results.
-
-    Raises:
-        NnloError: On every rank, if training fails or a file cannot be written.
-    """
+    """Train, fill in `history`, and write the results. If any of that fails, raise NnloError on every rank."""
     with ExitStack() as stack:
         if job.config.tracking.track:
             rate = find_script_rate(job, context)

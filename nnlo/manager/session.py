@@ -90,21 +90,14 @@ from nnlo.version import __version__
 
 @dataclass(frozen=True)
 class TrainingResult:
-    """What rank 0 has after a training.
-
-    Attributes:
-        epoch_batches: The batches of an epoch: one number for all workers, or one for each.
-        layout: What the messages carried.
-        job: The job as the set-up has adapted it.
-        reading: How often an epoch reads the files, in words.
-    """
+    """What rank 0 has after a training."""
 
     history: History
     plan: ExchangePlan
-    epoch_batches: Sequence[int]
+    epoch_batches: Sequence[int]  # one number for all workers, or one for each
     layout: Layout
-    job: JobPlan
-    reading: str
+    job: JobPlan  # as the set-up has adapted it
+    reading: str  # how often an epoch reads the files, in words
 
 
 class Start(NamedTuple):
@@ -126,19 +119,13 @@ class Start(NamedTuple):
 
 
 class ReadyRank(NamedTuple):
-    """The result of the set-up.
-
-    Attributes:
-        threads: The number of threads of each rank.
-        scheduler_length: On rank 0, the length of the first scheduler, if that is known.
-        exports: On rank 0, what writes the formats of `--export`.
-    """
+    """The result of the set-up."""
 
     job: JobPlan
     context: RankContext
-    threads: list[int]
-    scheduler_length: SchedulerLength | None
-    exports: ModelExporter | None
+    threads: list[int]  # of each rank
+    scheduler_length: SchedulerLength | None  # on rank 0, that of the first scheduler, if it is known
+    exports: ModelExporter | None  # on rank 0
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -48,11 +48,7 @@ _Counts = tuple[int, list[list[list[float]]]]
 
 
 def weighted_loss(job: JobPlan) -> Loss:
-    """The job's loss with the weights that its data ask for, as far as that is known without reading them.
-
-    Raises:
-        OptionsError: for invalid weights, a loss or metric that cannot take them, or other ones for validation.
-    """
+    """The job's loss with the weights that its data ask for, as far as known without reading. Raises OptionsError."""
     weighting = weighting_of(job.data)
     validation = weighting_of(job.val_data)
     if validation.has_sample_weights != weighting.has_sample_weights:
@@ -72,11 +68,7 @@ def weighting_of(data: Data) -> Weighting:
 
 
 def with_label_weights(data: Data, weighting: Weighting) -> Data:
-    """The data or a copy, with the class weights and the label to ignore of `Algo`: readers and splits look there.
-
-    Raises:
-        OptionsError: If the data have others.
-    """
+    """The data or a copy, with the class weights and the label to ignore of `Algo`: readers and splits look there."""
     for name in ("class_weights", "ignore_label"):
         value = getattr(weighting, name)
         if value is None:
@@ -97,11 +89,7 @@ async def resolve_weights(transport: Transport, job: JobPlan, module: nn.Module,
     """Return the loss with the weights of classes and samples, the same on every rank. The model stays as it is.
 
     An evaluation reads the training data only for balanced class weights. If the data `is_replicated`, every worker
-    makes all batches, so each process has to read all labels.
-
-    Raises:
-        OptionsError: on every rank, if the weights do not fit the model.
-        DataError: on every rank, if weights are not finite or their total is not positive.
+    makes all batches, so each process has to read all labels. Raises OptionsError or DataError on every rank.
     """
     if adapter_of(module).computes_loss(job):
         return job.loss

@@ -84,11 +84,7 @@ def resolve_layers(
 
 
 def give_optimizer_to_workers(options: Values) -> dict[str, Any]:
-    """The options for a mode whose workers have the only optimizer: `optimizer` and its settings become theirs.
-
-    Raises:
-        OptionsError: If the optimizer or a setting is given in both ways.
-    """
+    """For a mode whose workers have the only optimizer, make `optimizer` and its settings theirs."""
     settings = optimizer_settings(build_options(OptimizerArguments, options))
     own_settings = options.get("worker_optimizer_params", {})
     if twice := settings.keys() & own_settings.keys():

@@ -76,11 +76,7 @@ class HeldOutFiles:
         return JobPlan.of(manager.job).add(train_files=[], val_files=resolve_files(manager.val_list, TEST_SET.flag))
 
     def check(self) -> None:
-        """Refuse rows that are trained on, and inspect the files unless nothing precedes the test.
-
-        Raises:
-            NnloError: If a file cannot be read, or its samples are unlike those of the other files.
-        """
+        """Refuse rows that are trained on, and inspect the files unless nothing precedes the test. Raises NnloError."""
         resolved = self.resolved
         val_names = find_val_names(resolved.layers)
         train_files = []

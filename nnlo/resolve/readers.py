@@ -59,15 +59,10 @@ _GET_FEATURES_FIX = "add a get_features() that returns the name of the HDF5 data
 
 
 class DataPart(NamedTuple):
-    """The training or the validation data.
+    """The training or the validation data."""
 
-    Attributes:
-        files: None unless the samples are in files. For a `Data` that has got none, an empty list.
-        source: The user's samples, or the user's `Data` that reads the files.
-    """
-
-    files: FileList = None
-    source: Any = None
+    files: FileList = None  # None unless the samples are in files; empty for a `Data` that has got none
+    source: Any = None  # the user's samples, or the user's `Data` that reads the files
 
     @classmethod
     def of(cls, given: Any) -> DataPart:
@@ -215,10 +210,7 @@ def name_files(reader: Data, files: FileList) -> FileList:
 def find_prediction_reader(source: ModelSpec, files: FileList, seed: int) -> Data | None:
     """The `Data` of get_datasets() that reads the files of --predict; None if it returns none.
 
-    The validation's comes first, since the training's may augment the samples.
-
-    Raises:
-        OptionsError: If get_datasets() fails, or `generate_data` prepares the features and there is no `predict_step`.
+    The validation's comes first, since the training's may augment the samples. Raises OptionsError.
     """
     seed_construction(seed, SeedPurpose.SPLIT)
     try:

@@ -391,7 +391,7 @@ def build_manager(
     build_ahead_on: str | None = None,
     **changes: Any,
 ) -> MPIManager:
-    """Build the manager of a training.
+    """Build the manager of a training. Raises OptionsError.
 
     Args:
         option_set: Checks the model's defaults.
@@ -401,9 +401,6 @@ def build_manager(
         build_ahead_on: The device that this rank has taken, if the model is to be built now. The training then gets
             the optimizer of a Keras model's `compile()`.
         changes: Arguments of `MPIManager` that override the options; `callbacks` add to them.
-
-    Raises:
-        OptionsError: If the options cannot work.
     """
     _check_sections(user_options)
     resolved = resolved or load_config(option_set, user_options, comm)

@@ -59,16 +59,11 @@ def join_shards(source: LoaderSource, dtype: torch.dtype, predicts: bool, allows
 
 @dataclass
 class _Batches:
-    """The batches that a loader makes for worker 0 of 1.
-
-    Attributes:
-        seed: Seeds the loader's random numbers, which must differ between calls for test-time augmentation.
-        on_unasked: Called if the dataset has not asked `get_worker_info` by its first batch.
-    """
+    """The batches that a loader makes for worker 0 of 1."""
 
     loader: DataLoader[Any]
-    seed: int
-    on_unasked: Callable[[], None] | None = None
+    seed: int  # which must differ between calls, for test-time augmentation
+    on_unasked: Callable[[], None] | None = None  # called if its first batch has not asked `get_worker_info`
 
     def __iter__(self) -> Iterator[Any]:
         stream = LocatedStream(iterate_isolated(self.loader, self.seed), WorkerInfo(), step_batches=1)

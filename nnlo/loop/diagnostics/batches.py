@@ -12,17 +12,13 @@ from nnlo.storage.serialize import Tree
 
 
 class BatchWarnings:
-    """Watches the script's fetches, backward passes and collective calls, and warns of misused loaders.
-
-    Attributes:
-        has_read: Whether this worker has read a loader to its end since the last collective call, without training.
-    """
+    """Watches the script's fetches, backward passes and collective calls, and warns of misused loaders."""
 
     def __init__(self, driver: RoleDriver, state: LoopState) -> None:
         self._driver = driver
         self._iterators = state.iterators
         self._given: set[str] = set()  # the warnings that have been logged
-        self.has_read = False
+        self.has_read = False  # a loader to its end since the last collective call, without training
 
     def warn(self, text: str, everywhere: bool = False) -> None:
         """Log a warning once. Only the first worker logs it, since all workers run the same script.

@@ -53,10 +53,9 @@ class GroupOptions(NamedTuple):
 async def start_process_group(
     transport: Transport, is_worker: bool, has_script: bool, device: torch.device, options: GroupOptions
 ) -> None:
-    """Start the default process group over the workers, unless it exists. A server gets a group of size 1.
+    """Start the default group over the workers, unless it exists, or raise OptionsError. Every rank calls this.
 
-    Raises:
-        OptionsError: On every rank, all of which call this, if the group cannot be started.
+    A server gets a group of size 1.
     """
     kinds = await all_gather_object(transport, device.type if is_worker else None)
     workers = [peer for peer, kind in zip(transport.peers, kinds, strict=True) if kind]

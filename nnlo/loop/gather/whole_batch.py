@@ -36,18 +36,11 @@ _LEAST_BYTES = 16
 
 
 class Exchanged(NamedTuple):
-    """The raw result of an all-gather, before the workers' slices are concatenated.
+    """The raw result of an all-gather, before the workers' slices are concatenated."""
 
-    Attributes:
-        own: This worker's packed tensors.
-        parts: For each of these tensors, the slices of all workers; empty if the worker is alone.
-        samples: The size of each worker's batch.
-        joining: What has packed the tensors.
-    """
-
-    own: list[Tensor]
-    parts: list[TensorParts]
-    samples: list[int]
+    own: list[Tensor]  # this worker's tensors, as `joining` has packed them
+    parts: list[TensorParts]  # for each of these, the slices of all workers; empty if the worker is alone
+    samples: list[int]  # the size of each worker's batch
     joining: Joining
     peers: Sequence[int] = ()
 

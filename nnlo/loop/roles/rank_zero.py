@@ -51,17 +51,11 @@ _SPANS_PER_WORKER = 8
 
 @dataclass(eq=False)
 class EpochClock:
-    """Converts a count of samples to fractional epochs, assuming the current epoch is as long as the previous.
+    """Converts a count of samples to fractional epochs, assuming the current epoch is as long as the previous."""
 
-    Attributes:
-        length: The number of samples in the previous epoch; 0 if it is not known yet.
-        closed: The number of epochs that have ended.
-        start: The sample count at which the current epoch began.
-    """
-
-    length: int
-    closed: int = 0
-    start: int = 0
+    length: int  # the samples of the previous epoch; 0 if that is not known yet
+    closed: int = 0  # the epochs that have ended
+    start: int = 0  # the sample count at which the current epoch began
 
     def locate(self, samples: int) -> float:
         return self.closed + (min(1.0, (samples - self.start) / self.length) if self.length else 0.0)

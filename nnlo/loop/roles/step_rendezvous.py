@@ -110,17 +110,11 @@ _FIX = (
 
 @dataclass(slots=True)
 class PostponedEnd:
-    """The statistics of a finished batch, which will be sent with the next batch's first all-gather.
+    """The statistics of a finished batch, which will be sent with the next batch's first all-gather."""
 
-    Attributes:
-        read: Returns this worker's record, for which it may have to wait for the device.
-        commit: Commits the batch's round, given the records of all workers.
-        record: The result of `read`, once that has been called.
-    """
-
-    read: Callable[[], list[float]]
-    commit: Callable[[Rows], Awaitable[None]]
-    record: list[float] | None = None
+    read: Callable[[], list[float]]  # returns this worker's record, and may wait for the device
+    commit: Callable[[Rows], Awaitable[None]]  # commits the batch's round, given the records of all workers
+    record: list[float] | None = None  # the result of `read`, once that has been called
 
 
 @dataclass(eq=False, repr=False)

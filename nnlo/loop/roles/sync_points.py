@@ -29,14 +29,10 @@ from nnlo.training.signals import SignalCatcher
 
 
 class IdleSyncPoints(SyncPointSchedule):
-    """Schedules a sync point, where rank 0 may end an epoch, when all workers idle or `rounds` ends the training.
-
-    Attributes:
-        step: The lowest `Run.step` of the workers at the last sync point.
-    """
+    """Schedules a sync point, where rank 0 may end an epoch, when all workers idle or `rounds` ends the training."""
 
     are_idle = False
-    step = 0
+    step = 0  # the lowest `Run.step` of the workers at the last sync point
 
     def __init__(self, epochs: int) -> None:
         super().__init__(NEVER, epochs, None)

@@ -78,11 +78,7 @@ def read_export_inputs(job: JobPlan, module: nn.Module) -> ExampleCall | None:
 
 
 def observe_call(job: JobPlan, module: nn.Module, batch: Batch, validates: bool = False) -> ExampleCall:
-    """The first call of the model by the step, which is that of validation if `validates`. This changes nothing.
-
-    Raises:
-        OptionsError: If the call is not known, or has an argument that can be neither an input nor a constant.
-    """
+    """The step's first call of the model, in validation if `validates`. Changes nothing. Raises OptionsError."""
     with SavedState(module, is_sparing=True) as state:
         watcher = _StepWatcher(job, state, validates)
         if has_sample_rows(batch):

@@ -41,21 +41,13 @@ _STREAM_TOLERANCE = 0.01
 
 @dataclass(frozen=True)
 class OrderChoice:
-    """The settings of an order.
+    """The settings of an order."""
 
-    Attributes:
-        level: How finely the files are cut.
-        window: The most samples in a window.
-        streams: The number of windows that are in use side by side.
-        is_aligned: Whether the order is an `AlignedShuffle`.
-        redraws: Whether other stretches share a window in each epoch.
-    """
-
-    level: MixingLevel
-    window: int
-    streams: int
-    is_aligned: bool
-    redraws: bool = True
+    level: MixingLevel  # how finely the files are cut
+    window: int  # the most samples in a window
+    streams: int  # the number of windows that are in use side by side
+    is_aligned: bool  # whether the order is an `AlignedShuffle`
+    redraws: bool = True  # whether other stretches share a window in each epoch
 
 
 @dataclass(frozen=True)

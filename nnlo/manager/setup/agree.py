@@ -62,10 +62,7 @@ async def agree(
     """Merge all ranks' `facts` about the model into one objective and one message layout.
 
     Every rank must call this. It does not run the model. With `shares_loss`, rank 0 and the only worker use the very
-    same buffers of the loss modules, so no message carries these.
-
-    Raises:
-        OptionsError: On every rank, if models or steps differ, or the job cannot keep what the forward pass changes.
+    same buffers of the loss modules, so no message carries these. Raises OptionsError on every rank.
     """
     own = [step and asdict(step) for step in (facts.training, facts.validation)]
     own_names = [*facts.attributes, filter(is_of_loss, facts.changes.changing)]

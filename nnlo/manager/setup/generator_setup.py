@@ -276,9 +276,7 @@ async def follow_torch_group(
     """Return the data plan, changed so that nnlo does not shard a stream that shards itself by torch.distributed.
 
     Every rank must call this, once the workers' process group exists; `is_member` says whether this rank is in it.
-
-    Raises:
-        OptionsError: On every rank, if a stream fails in the group, or shards itself where all of it is needed.
+    Raises OptionsError on every rank.
     """
 
     def read_validation(data: IterableData) -> list[list[float]]:
@@ -606,10 +604,7 @@ async def plan_generator_validation(
 ) -> ValidationDataPlan:
     """Return the data plan for a validation generator, seeded so that every validation sees the same samples.
 
-    `epoch_samples` are those of an epoch of the training; 0 if there is none.
-
-    Raises:
-        DataError: On every rank, if it yields no sample.
+    `epoch_samples` are those of an epoch of the training; 0 if there is none. Raises DataError on every rank.
     """
 
     def require_batch() -> None:

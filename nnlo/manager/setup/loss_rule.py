@@ -110,10 +110,8 @@ async def choose_loss_rule(
     """Decide which samples the loss sees, and whether batches have to be collated or computed whole.
 
     Every rank must call this, once the ranks have agreed on the loss and the `layout`. It may run the step on a few
-    samples. `facts` are what this rank has found of the training step; None if it does not train.
-
-    Raises:
-        OptionsError: On every rank, if the loss cannot get the samples that it needs.
+    samples. `facts` are what this rank has found of the training step; None if it does not train. Raises OptionsError
+    on every rank.
     """
     if job.gather_loss is False and _divides(job):
         job = job.add(division=Division())

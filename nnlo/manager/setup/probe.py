@@ -167,10 +167,8 @@ def probe_training(job: JobPlan, state: SavedState, sample: ProbeBatch, finds_un
     """Try the training step, loss and metrics without side effects; return what the step outputs and changes.
 
     The loss and the metrics must be on the model's device. Most models take one forward pass, on a few samples of
-    `sample`. With `finds_unused`, the whole batch is taken, to look for parameters without a gradient.
-
-    Raises:
-        OptionsError: If the step fails, gives no gradient, or returns what cannot be recorded.
+    `sample`. With `finds_unused`, the whole batch is taken, to look for parameters without a gradient. Raises
+    OptionsError.
     """
     with add_data_hint(sample.schema), GatherCalls() as calls:
         facts = try_on_device(state.module, partial(_probe_training, job, state, sample, finds_unused))

@@ -37,11 +37,7 @@ from nnlo.training.plan.job_plan import JobPlan
 
 
 def adopt_schedulers(job: JobPlan, module: nn.Module) -> SchedulerFunction | None:
-    """Return what builds the schedulers that the user's optimizer function returns, or else the job's own schedulers.
-
-    Raises:
-        OptionsError: If the function fails, or the job has another scheduler or rate.
-    """
+    """Return what builds the schedulers of the user's optimizer function, or else the job's. Raises OptionsError."""
     spec = job.torch_optimizer
     if spec is None or spec.kind is not None:
         return job.scheduler
@@ -61,11 +57,7 @@ def adopt_schedulers(job: JobPlan, module: nn.Module) -> SchedulerFunction | Non
 
 
 async def settle_intervals(transport: Transport, job: JobPlan, context: RankContext) -> JobPlan:
-    """Return the job with the interval at which each scheduler is stepped.
-
-    Raises:
-        OptionsError: On every rank, if the user has to name the interval.
-    """
+    """Return the job with each scheduler's interval. Raises OptionsError on every rank if the user has to name it."""
     if job.scheduler is None:
         return job
     chosen = await run_and_broadcast(transport, partial(_choose_intervals, job, context))

@@ -141,16 +141,13 @@ async def set_up(
     connection: ExitStack,
     turn: LossTurn | None,
 ) -> ReadyRank:
-    """Prepare this rank for `fit` or for a custom loop.
+    """Prepare this rank for `fit` or for a custom loop. Raises NnloError on every rank.
 
     Args:
         copies: Removes the cached copies of the data files. The caller closes all three stacks when the run ends.
         loan: Gives the model back to its owner.
         connection: Undoes the changes to torch.distributed and to the metrics.
         turn: That of a virtual rank with a model of its own, within which this runs; else None.
-
-    Raises:
-        NnloError: The same on every rank, if any rank cannot start.
     """
     job = JobPlan.of(session.job)
     rank = transport.rank

@@ -42,31 +42,18 @@ class TermFacts(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """What a forward and backward pass has given.
-
-    Attributes:
-        loss: The loss.
-        weight: The weight of the samples in means.
-        share: Their share of the whole batch's samples.
-        gradients: Some elements of each gradient, by the parameter's name.
-        changes: Some elements of each changing buffer before and after the pass, by its name.
-        epsilon: The precision of the narrowest type that the pass has computed in.
-        draws: A value that is equal for passes that have drawn the same random numbers; None if that is unknown.
-        attributes: Some elements of each plain attribute that keeps state, after the pass.
-        numbers: The further numbers of the step.
-        terms: What the form of the loss has shown, if it was read.
-    """
+    """What a forward and backward pass has given. Of each tensor, it has only some elements."""
 
     loss: float
-    weight: float
-    share: float
+    weight: float  # of the samples in means
+    share: float  # of the whole batch's samples
     gradients: Mapping[str, Tensor]
-    changes: Mapping[str, tuple[Tensor, Tensor]]
-    epsilon: float
-    draws: object
-    attributes: Mapping[str, Tensor] = {}
-    numbers: Mapping[str, float] = {}
-    terms: TermFacts | None = None
+    changes: Mapping[str, tuple[Tensor, Tensor]]  # each changing buffer before and after the pass
+    epsilon: float  # the precision of the narrowest type that the pass has computed in
+    draws: object  # equal for passes that have drawn the same random numbers; None if that is unknown
+    attributes: Mapping[str, Tensor] = {}  # the plain attributes that keep state, after the pass
+    numbers: Mapping[str, float] = {}  # the further numbers of the step
+    terms: TermFacts | None = None  # what the form of the loss has shown, if it was read
 
 
 class Quantity(Enum):
