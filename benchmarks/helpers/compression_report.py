@@ -8,8 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from nnlo.reporting.plots.curves import add_heading
-from nnlo.reporting.plots.style import COLORS, has_matplotlib, open_figure
+from nnlo.reporting.plots.style import COLORS, add_heading, has_matplotlib, open_figure
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -15,8 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nnlo.reporting.plots.curves import add_heading
-from nnlo.reporting.plots.style import COLORS, open_figure
+from nnlo.reporting.plots.style import COLORS, add_heading, open_figure
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -11,8 +11,7 @@ from typing import TypeAlias
 import numpy as np
 
 from nnlo.landscape.plots import Results, plot_density, plot_slice
-from nnlo.reporting.plots.curves import open_picture
-from nnlo.reporting.plots.style import COLORS, try_drawing, wrap_label
+from nnlo.reporting.plots.style import COLORS, open_picture, try_drawing, wrap_label
 
 #: By the name of a setting, the results of its runs, which differ in their seeds.
 Groups: TypeAlias = Mapping[str, Sequence[Results]]

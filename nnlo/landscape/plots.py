@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
-from nnlo.reporting.plots.curves import open_picture
-from nnlo.reporting.plots.style import COLORS, try_drawing, wrap_label
+from nnlo.reporting.plots.style import COLORS, open_picture, try_drawing, wrap_label
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -10,8 +10,7 @@ import numpy as np
 
 from nnlo.lidar.floor_plan import SOLID, FloorPlan
 from nnlo.lidar.survey import Survey
-from nnlo.reporting.plots.curves import open_picture
-from nnlo.reporting.plots.style import COLORS, wrap_label
+from nnlo.reporting.plots.style import COLORS, open_picture, wrap_label
 from nnlo.storage.io.atomic import atomic_write
 
 if TYPE_CHECKING:

@@ -18,15 +18,14 @@ from nnlo.manager.export.exporter import make_exporter
 from nnlo.manager.guard import JobGuard
 from nnlo.model.step import eval_without_grad
 from nnlo.reporting.files import OutputFiles
-from nnlo.reporting.plots.curves import add_heading
-from nnlo.reporting.plots.style import open_figure, try_drawing
+from nnlo.reporting.plots.style import add_heading, open_figure, try_drawing
 from nnlo.reporting.profiling.timeline import RankSpans, write_timeline
 from nnlo.reporting.traits import has_master, has_server
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.status import describe_ending
-from nnlo.storage.io.atomic import WriteError, atomic_write, try_overwrite
+from nnlo.storage.io.atomic import WriteError, try_overwrite
 from nnlo.storage.io.export import ModelExporter
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.placement import on_host
@@ -95,7 +94,7 @@ def _draw_samples(job: JobPlan, context: RankContext, model: nn.Module, path: Pa
     model = on_host(model)
     loader = context.val_data.make_loader(context.layout.input_dtype)
     batches = (batch.x if batch.y is None else (batch.x, batch.y) for batch in loader.iter_batches(0))
-    with atomic_write(path) as scratch, open_figure(scratch, _SAMPLES_INCHES) as figure:
+    with open_figure(path, _SAMPLES_INCHES) as figure:
         with eval_without_grad(model), isolated_rng(job.seed), redirect_default_device("cpu"):
             job.builder.draw_samples(model, batches, figure)
         add_heading(figure, job.builder.name, "the trained model, and the validation data")

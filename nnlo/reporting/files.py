@@ -16,14 +16,7 @@ from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.reporting.plots.curves import draw_curves
 from nnlo.reporting.plots.style import try_drawing
-from nnlo.storage.io.atomic import (
-    WriteError,
-    atomic_write,
-    earlier_path,
-    remove_if_possible,
-    remove_stale_files,
-    set_aside,
-)
+from nnlo.storage.io.atomic import WriteError, earlier_path, remove_if_possible, remove_stale_files, set_aside
 from nnlo.storage.io.export import FORMATS
 from nnlo.storage.io.files import check_writable, file_stem, time_stamp, write_history
 from nnlo.storage.io.weights import WeightFiles, write_keras, write_weights
@@ -210,12 +203,7 @@ class OutputFiles:
 
     def write_curves(self, history: Mapping[str, Any]) -> Path | None:
         """Write the plot of the curves; None if matplotlib is not installed, or if that fails, which is only logged."""
-
-        def write(path: Path) -> bool:
-            with atomic_write(path) as temporary:
-                return draw_curves(history, temporary)
-
-        if not try_drawing(self.curves, write):
+        if not try_drawing(self.curves, partial(draw_curves, history)):
             return None
         self.mark_written(self.curves)
         return self.curves

@@ -14,7 +14,6 @@ from nnlo.reporting.plots.overlay import draw_overlay
 from nnlo.reporting.plots.series import X_QUANTITIES, History, metric_names
 from nnlo.reporting.plots.style import check_plot_path
 from nnlo.reporting.report.page import write_report
-from nnlo.storage.io.atomic import atomic_write
 from nnlo.storage.io.history_reader import label_histories, read_histories
 from nnlo.text.formatting import pluralize
 
@@ -53,12 +52,11 @@ def write_plot_and_report(options: PlotHistoryArguments) -> Iterator[Path]:
     _check_targets(options)
     runs = _read_runs(options)
     if options.plot_path:
-        with atomic_write(options.plot_path) as temporary:
-            if len(runs) > 1:
-                draw_overlay(runs, temporary, options.x, options.metric)
-            else:
-                (history,) = runs.values()
-                draw_curves(history, temporary, options.x, options.metric, "".join(options.labels))
+        if len(runs) > 1:
+            draw_overlay(runs, options.plot_path, options.x, options.metric)
+        else:
+            (history,) = runs.values()
+            draw_curves(history, options.plot_path, options.x, options.metric, "".join(options.labels))
         yield options.plot_path
     if options.report:
         write_report(options.report, next(iter(runs.values())))

@@ -23,10 +23,8 @@ from nnlo.experiments.results import (
     with_evaluations,
     with_sent_bytes_as_axis,
 )
-from nnlo.reporting.plots.curves import add_heading
 from nnlo.reporting.plots.overlay import LINE_STYLES
-from nnlo.reporting.plots.style import measure_width, open_figure, wrap_label
-from nnlo.storage.io.atomic import atomic_write
+from nnlo.reporting.plots.style import add_heading, measure_width, open_figure, wrap_label
 from nnlo.text.formatting import pluralize
 
 if TYPE_CHECKING:
@@ -111,7 +109,7 @@ def draw_metric(
     y_label = SHORT_TITLES.get(metric, metric_title) if appearance.y_label is None else appearance.y_label
     heights = [_row_height(lines, metric) for lines in rows]
     inches = appearance.inches or (WIDTH, 0.8 + sum(heights))
-    with atomic_write(path) as scratch, open_figure(scratch, inches) as figure:
+    with open_figure(path, inches) as figure:
         legends = [_measure_legend(figure, lines, metric) for lines in rows]
         grid = _create_rows(figure, len(axes), heights, legends, is_fixed=appearance.inches is not None)
         for (panels, legend_panel, placement), row_title, lines in zip(grid, titles, rows, strict=True):

@@ -16,9 +16,8 @@ from nnlo.experiments.file_names import METRIC_CHARACTERS, file_stems
 from nnlo.experiments.plots.comparison import draw_metric
 from nnlo.experiments.plots.lines import has_metric
 from nnlo.experiments.results import ALL_AXES, Point, RunResult, default_axes
-from nnlo.reporting.plots.curves import open_picture
 from nnlo.reporting.plots.series import total_staleness_histogram
-from nnlo.reporting.plots.style import COLORS, try_drawing
+from nnlo.reporting.plots.style import COLORS, open_picture, try_drawing
 
 Counts = Mapping[int, int]
 

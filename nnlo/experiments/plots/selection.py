@@ -9,7 +9,7 @@ from pathlib import Path
 
 import yaml
 
-from nnlo.errors import DataError, OptionsError
+from nnlo.errors import OptionsError
 from nnlo.experiments.comparing import choose_runs
 from nnlo.experiments.file_names import METRIC_CHARACTERS, file_stems, slug
 from nnlo.experiments.plots.comparison import Appearance, draw_metric
@@ -153,10 +153,7 @@ def plot_selection(options: PlotResultsOptions) -> None:
     has_mixed_clocks = len({result.virtual for result in results}) > 1
     chosen = [name for name, label in ALL_AXES.items() if label in options.x] or default_axes(results)
     axes = [name for name in chosen if name != "seconds" or not has_mixed_clocks]
-    try:
-        draw_metric(options.plot_path, title, results, options.metric, axes, options.appearance)
-    except OSError as error:
-        raise DataError(f"--output {options.plot_path}: cannot be written: {error.strerror}") from None
+    draw_metric(options.plot_path, title, results, options.metric, axes, options.appearance)
     print(options.plot_path)
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from nnlo.optimize.dimensions import position_of
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.space import Categorical, Dimension, Integer, NumericRange
-from nnlo.reporting.plots.marks import WIDE_RANGE
+from nnlo.reporting.plots.marks import is_wide
 from nnlo.reporting.plots.ticks import choose_ticks, thin_out
 
 if TYPE_CHECKING:
@@ -168,7 +168,7 @@ class MetricScale(NamedTuple):
         larger_is_worse = objective.mode == "min"
         if not values:
             return cls(0.0, 1.0, False, larger_is_worse)
-        transform = math.log if larger_is_worse and _is_wide(values) else float
+        transform = math.log if larger_is_worse and is_wide(values) else float
         costs = [transform(value) if larger_is_worse else -value for value in values]
         limit = _outlier_limit(costs)
         inliers = [value for value, cost in zip(values, costs, strict=True) if cost <= limit]
@@ -177,7 +177,7 @@ class MetricScale(NamedTuple):
         if low == high:
             half = abs(low) / 2 or 0.5
             low, high = low - half, high + half
-        return cls(low, high, larger_is_worse and _is_wide(inliers), larger_is_worse)
+        return cls(low, high, larger_is_worse and is_wide(inliers), larger_is_worse)
 
     def place(self, value: float) -> float:
         """The position of a value: 0 at `low`, 1 at `high`; values outside the range are moved to its nearer end."""
@@ -223,11 +223,6 @@ class MetricScale(NamedTuple):
         panel.set_ylim(self.at(-below), self.at(1 + above))
         if has_band:
             panel.axhspan(self.past_worst(BAND_START), self.past_worst(BAND_END), color="0.95", zorder=0)
-
-
-def _is_wide(values: Sequence[float]) -> bool:
-    """Whether the values need a logarithmic scale."""
-    return 0 < min(values) < max(values) / WIDE_RANGE
 
 
 def _outlier_limit(costs: Sequence[float]) -> float:

@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from nnlo.optimize.plots import best, blocks, dependence, front, parallel
 from nnlo.optimize.plots.view import View
-from nnlo.reporting.plots.curves import open_picture
-from nnlo.reporting.plots.style import try_drawing
+from nnlo.reporting.plots.style import open_picture, try_drawing
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -28,12 +26,11 @@ from nnlo.reporting.plots.series import (
     train_val_curves,
     vote_shares,
 )
-from nnlo.reporting.plots.style import has_matplotlib, measure_width, open_figure, set_height
+from nnlo.reporting.plots.style import add_heading, has_matplotlib, open_figure, set_height
 from nnlo.reporting.traits import describe_clock
-from nnlo.storage.io.atomic import atomic_write
 
 if TYPE_CHECKING:
-    from matplotlib.figure import Figure
+    pass
 
 #: The size of a figure with two rows, and the height of an additional row, without their legends.
 _INCHES = (9.2, 6.2)
@@ -86,25 +83,6 @@ def draw_curves(
         set_height(figure, figure.get_figheight() + legend_inches)
         add_heading(figure, name or _run_title(history), _run_details(history))
     return True
-
-
-@contextmanager
-def open_picture(path: Path, inches: tuple[float, float], title: str, details: str) -> Iterator[Figure]:
-    """Yield an empty figure, and write it with its heading at the end."""
-    with atomic_write(path) as scratch, open_figure(scratch, inches) as figure:
-        yield figure
-        add_heading(figure, title, details)
-
-
-def add_heading(figure: Figure, name: str, details: str) -> None:
-    """Write two lines at the top left: the name of the run, and its details. They widen a figure that is too narrow."""
-    height = figure.get_figheight()
-    lines = [
-        figure.text(0.012, 1 - 0.22 / height, name, fontsize=12, fontweight="bold", color="0.1", va="center"),
-        figure.text(0.012, 1 - 0.45 / height, details, fontsize=8.5, color="0.35", va="center"),
-    ]
-    widest = max(measure_width(line, figure) for line in lines)
-    figure.set_figwidth(max(figure.get_figwidth(), widest / 0.976))
 
 
 def _run_title(history: History) -> str:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 FEW_POINTS = 30
 
 #: Values that differ by more than this factor are drawn on a logarithmic scale.
-WIDE_RANGE = 30.0
+_WIDE_RANGE = 30.0
 
 #: The width that a legend may take above a panel of half the figure's width.
 _LEGEND_INCHES = 3.7
@@ -149,12 +149,17 @@ def start_at_zero(panel: Axes) -> None:
 _MANY_DECADES = 4
 
 
+def is_wide(values: Sequence[float]) -> bool:
+    """Whether the values need a logarithmic scale."""
+    return 0 < min(values) < max(values) / _WIDE_RANGE
+
+
 def choose_scale(panel: Axes, curves: Sequence[Curve]) -> None:
     """Use a logarithmic scale for a wide range; start at zero if all curves are single points, which span no range."""
     from matplotlib.ticker import LogLocator
 
     values = [value for curve in curves for value in curve.finite_values]
-    if values and 0 < min(values) < max(values) / WIDE_RANGE:
+    if values and is_wide(values):
         panel.set_yscale("log")
         decades = math.log10(max(values) / min(values))
         panel.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if decades < _MANY_DECADES else (1,)))

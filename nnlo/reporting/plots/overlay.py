@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nnlo.reporting.plots.curves import add_heading
 from nnlo.reporting.plots.marks import add_note, choose_scale, draw_curve, set_up_x_axis
 from nnlo.reporting.plots.series import (
     Curve,
@@ -19,7 +18,7 @@ from nnlo.reporting.plots.series import (
     metric_title,
     train_val_curves,
 )
-from nnlo.reporting.plots.style import COLORS, LABEL_CHARACTERS, open_figure, wrap_label
+from nnlo.reporting.plots.style import COLORS, LABEL_CHARACTERS, add_heading, open_figure, wrap_label
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from nnlo.errors import OptionsError, describe_error
 from nnlo.logs import LOG
-from nnlo.storage.io.atomic import WriteError, remove_if_possible
+from nnlo.storage.io.atomic import WriteError, atomic_write, remove_if_possible
 
 if TYPE_CHECKING:
     from matplotlib.artist import Artist
@@ -102,7 +102,7 @@ def measure_width(artist: Artist, figure: Figure | SubFigure) -> float:
 
 @contextmanager
 def open_figure(path: Path, inches: tuple[float, float]) -> Iterator[Figure]:
-    """Yield an empty figure with room for two lines above its panels, and write it to `path` at the end.
+    """Yield an empty figure with room for two lines above its panels, and write it atomically to `path` at the end.
 
     All text on it is drawn as it is, never as a formula. matplotlib's global settings are unchanged afterwards.
     """
@@ -110,7 +110,7 @@ def open_figure(path: Path, inches: tuple[float, float]) -> Iterator[Figure]:
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
-    with matplotlib.style.context(["default", _STYLE]), warnings.catch_warnings():
+    with atomic_write(path) as scratch, matplotlib.style.context(["default", _STYLE]), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Glyph .* missing from")  # one for each character, which shows as a box
         figure = Figure(figsize=inches, dpi=150)
         set_height(figure, inches[1])
@@ -118,7 +118,26 @@ def open_figure(path: Path, inches: tuple[float, float]) -> Iterator[Figure]:
         yield figure
         _escape_unprintable(figure)
         _use_plain_log_ticks(figure)
-        figure.savefig(path)
+        figure.savefig(scratch)
+
+
+@contextmanager
+def open_picture(path: Path, inches: tuple[float, float], title: str, details: str) -> Iterator[Figure]:
+    """Yield an empty figure, and write it with its heading at the end."""
+    with open_figure(path, inches) as figure:
+        yield figure
+        add_heading(figure, title, details)
+
+
+def add_heading(figure: Figure, name: str, details: str) -> None:
+    """Write two lines at the top left: the name of the run, and its details. They widen a figure that is too narrow."""
+    height = figure.get_figheight()
+    lines = [
+        figure.text(0.012, 1 - 0.22 / height, name, fontsize=12, fontweight="bold", color="0.1", va="center"),
+        figure.text(0.012, 1 - 0.45 / height, details, fontsize=8.5, color="0.35", va="center"),
+    ]
+    widest = max(measure_width(line, figure) for line in lines)
+    figure.set_figwidth(max(figure.get_figwidth(), widest / 0.976))
 
 
 def set_height(figure: Figure, inches: float) -> None:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from markupsafe import Markup, escape
 
-from nnlo.reporting.plots.marks import FEW_POINTS, WIDE_RANGE
+from nnlo.reporting.plots.marks import FEW_POINTS, is_wide
 from nnlo.reporting.plots.series import EPOCHS, Curve, XAxis, has_whole_ticks
 from nnlo.reporting.plots.ticks import choose_ticks, format_tick
 
@@ -76,7 +76,7 @@ def line_chart(
     if not any(curve.finite_values for curve in everything):
         return Markup()
     values = [value for curve in everything for value in curve.finite_values]
-    wide = not zero and 0 < min(values) < max(values) / WIDE_RANGE
+    wide = not zero and is_wide(values)
     low, high = (min(values) / 1.1, min(max(values) * 1.1, sys.float_info.max)) if wide else _padded_range(values, zero)
     y_scale = PixelScale(low, high, _BOTTOM, _TOP, logarithmic=wide)
 
