@@ -3,40 +3,23 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Callable
+from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
-from nnlo import MPIManager
-from nnlo.algos import MODES
 from nnlo.comm.agreement import broadcast_result, run_on_all_sync
 from nnlo.errors import OptionsError
 from nnlo.experiments.dinno_import import is_dinno_file, translate_dinno_file
-from nnlo.experiments.experiment import Experiment, ExperimentOptions
+from nnlo.experiments.experiment import Experiment
+from nnlo.experiments.options import RunFactory
 from nnlo.experiments.planner import PROG, ExperimentPlanner
 from nnlo.experiments.runner import RunOutput, train_all_runs, train_run
-from nnlo.experiments.runs import RunFactory
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.logs import LOG, configure_logging
-from nnlo.model import load_model
-from nnlo.options import Options, build_options, fields_of, option, unwrap_optional
-from nnlo.resolve.data_lists import with_test_files
-from nnlo.resolve.defaults import resolve_layers
-from nnlo.resolve.held_out import HeldOutFiles
-from nnlo.resolve.training import ResolvedConfig, build_manager, training_options
+from nnlo.options import Options, option
 from nnlo.runtime.launcher import check_single_process, launched_rank
-from nnlo.training.config.core import ModelArguments, OptimizerArguments, modes_with_option
-
-EXCLUDED_OPTIONS = (
-    "output", "trial_name", "overwrite", "checkpoint", "restore", "record", "replay", "config", "evaluate", "csv",
-    "jsonl", "save_best", "dry_run", "check_data", "predict", "snapshots_per_epoch",
-)  # fmt: skip
-"""Options of training that an experiment's runs cannot have, since their results go to the experiment's own folder."""
-
-EXPERIMENT_OPTIONS = {"costs", "landscape", "lidar"}.union(field.name for field in fields_of(ExperimentOptions))
-OPTIMIZER_OPTIONS = ("optimizer", "lr", "momentum")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,59 +47,13 @@ class ExperimentArguments(Options):
             raise OptionsError(f"name the file of an experiment: {PROG} FILE.yaml")
 
 
-class TrainingRunFactory(RunFactory):
-    """Checks the options of runs and builds their managers as TrainingDriver does, except for EXCLUDED_OPTIONS."""
-
-    def __init__(self) -> None:
-        self._option_set = training_options()
-
-    def check_option(self, name: str, value: Any) -> Any:
-        if name in EXCLUDED_OPTIONS:
-            raise OptionsError(f"'{name}' does not apply to an experiment, whose runs all write to its folder: drop it")
-        if name in EXPERIMENT_OPTIONS and self._option_set.field(name) is None:
-            raise OptionsError(f"{name} is the same for all runs: move it to 'experiment'")
-        checked = self._option_set.checked({name: value})
-        if name not in checked:
-            own = ", ".join(f"{key}: {setting}" for key, setting in checked.items())
-            raise OptionsError(f"'{name}' is a name for the command line: {f'write {own}' if own else 'drop it'}")
-        return checked[name]
-
-    def can_sweep(self, name: str) -> bool:
-        hint = self._option_set.hint(name)
-        return hint is not None and unwrap_optional(hint)[0] not in (tuple, list)
-
-    def mode_independent_options(self, options: Mapping[str, Any], has_data: bool = False) -> dict[str, Any]:
-        common = {name: value for name, value in options.items() if name != "mode" and not modes_with_option(name)}
-        config = self._without_data(options) if has_data else ResolvedConfig.of(self._option_set, options)
-        if MODES[config.training.mode].votes:
-            config = config.with_options(self._option_set, common)
-        optimizer = build_options(OptimizerArguments, *config.layers)
-        return common | {name: value for name in OPTIMIZER_OPTIONS if (value := getattr(optimizer, name)) is not None}
-
-    def build_manager(
-        self, options: Mapping[str, Any], comm: Any, datasets: tuple[Any, Any] | None = None, **changes: Any
-    ) -> MPIManager:
-        config = datasets and replace(self._without_data(options), train_set=datasets[0], val_set=datasets[1])
-        return build_manager(self._option_set, options, comm, config, **changes)
-
-    def find_test_files(self, options: Mapping[str, Any]) -> HeldOutFiles | None:
-        options = with_test_files(options)
-        if options.get("test_data") is None:
-            return None
-        return HeldOutFiles(self._option_set, options, ResolvedConfig.of(self._option_set, options))
-
-    def _without_data(self, options: Mapping[str, Any]) -> ResolvedConfig:
-        source = load_model(build_options(ModelArguments, options).model)
-        return ResolvedConfig(source, None, None, {}, resolve_layers(self._option_set, source, {}, options))
-
-
 def load_planner(arguments: ExperimentArguments, warns: bool = True) -> ExperimentPlanner:
     """Read the experiment's file and check its runs. Raises OptionsError if it is invalid, or a run cannot work.
 
     `warns` is for ignored settings in a file of nn_distributed_training.
     """
     assert arguments.file is not None
-    factory = TrainingRunFactory()
+    factory = RunFactory()
     document = YamlDocument(arguments.file)
     ignored: list[str] = []
     if is_dinno_file(document):

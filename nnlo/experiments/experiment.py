@@ -6,37 +6,25 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from typing import Any
 
 from nnlo.comm.costs import Costs
 from nnlo.errors import OptionsError
 from nnlo.experiments.mapping import check_runs, parse_lidar
 from nnlo.experiments.minima import MinimaOptions
-from nnlo.experiments.runs import (
-    GRAPH_CHOICES,
-    RunFactory,
-    RunSpec,
-    check_names,
-    check_setting,
-    format_value,
-    parse_runs,
-)
+from nnlo.experiments.options import ExperimentOptions, RunFactory
+from nnlo.experiments.runs import GRAPH_CHOICES, RunSpec, check_names, check_setting, format_value, parse_runs
 from nnlo.experiments.yaml_document import YamlDocument, normalized_entries, parse_section
 from nnlo.lidar import LidarOptions
-from nnlo.options import Options, fields_of, hints_of, option, to_plain_value
+from nnlo.options import fields_of, hints_of, to_plain_value
 from nnlo.text.yaml_reader import convert_option, is_null
 from nnlo.training.config.core import DataArguments, ModelArguments, option_names
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.weights import WeightsArguments
 
-EVALUATE_ON = ("validation", "train")
-PLOT_LAYOUTS = ("together", "separate")
-INTERVAL = re.compile(r"[1-9]\d*( rounds?)?")
 COSTS = ("compute", "jitter", "latency", "bandwidth")
 #: A baseline is comparable with runs that agree in these options, whatever their optimizer.
 CONDITIONS = {"seed", "workers"}.union(
@@ -46,42 +34,6 @@ ALONE = "each alone"
 ISOLATED_WORKERS = {"mode": "dsgd", "graph": "none"}
 #: With one worker, this exchanges nothing.
 SINGLE_PROCESS = {"mode": "allreduce"}
-
-
-@dataclass(frozen=True, kw_only=True)
-class ExperimentOptions(Options):
-    """The options of an experiment itself, as opposed to those of its trainings."""
-
-    name: str | None = option(
-        None, help="name of the experiment, used in the output folder's name (default the file's name)"
-    )
-    folder: Path = option(Path("experiments"), help="where to create the output folder")
-    time_in_name: bool = option(False, help="put the time of day into the output folder's name, after the date")
-    virtual: bool = option(False, help="run in one process, on the virtual clock")
-    solo: bool = option(False, help="also train each worker alone on its own samples, and one process on all of them")
-    evaluate_on: str = option("validation", help="the samples to validate on", choices=lambda: EVALUATE_ON)
-    evaluate_every: str | None = option(
-        None, help="batches between two validations, or as '20 rounds' (default an epoch)"
-    )
-    show: tuple[str, ...] = option((), help="metrics in the table and in plots (default all)", metavar="NAME,...")
-    keep_batches: bool = option(False, help="keep the loss and metrics of each update as well")
-    writeout: bool = option(True, help="write files besides printing the table")
-    verbose: bool = option(False, help="show the progress of each run")
-    figures: str = option(
-        "together", help="one plot per metric, or also a separate plot for each axis", choices=lambda: PLOT_LAYOUTS
-    )
-
-    def check(self) -> None:
-        if self.evaluate_every is not None and not INTERVAL.fullmatch(self.evaluate_every):
-            value = self.evaluate_every
-            raise OptionsError(f"--evaluate-every must be batches, such as 100, or '20 rounds', not {value!r}")
-
-    def batches_between(self, round_batches: int) -> int | None:
-        """The number of batches between validations, given that of a round; None to validate only after each epoch."""
-        if self.evaluate_every is None:
-            return None
-        number, _, unit = self.evaluate_every.partition(" ")
-        return int(number) * (round_batches if unit else 1)
 
 
 @dataclass(frozen=True)

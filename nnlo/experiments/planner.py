@@ -25,9 +25,10 @@ from nnlo.errors import DataError, NnloError, OptionsError
 from nnlo.experiments.delays import BatchDelay, make_delay_sampler
 from nnlo.experiments.dinno_results import ResultsOptions
 from nnlo.experiments.experiment import Experiment
+from nnlo.experiments.options import RunFactory
 from nnlo.experiments.results import expected_metrics
 from nnlo.experiments.reuse.run_data import RunData
-from nnlo.experiments.runs import GRAPH_CHOICES, RunFactory, RunSpec
+from nnlo.experiments.runs import GRAPH_CHOICES, RunSpec
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.lidar import Drive, Survey
 from nnlo.logs import SearchWarnings

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import itertools
 import math
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -19,10 +18,9 @@ from nnlo.errors import OptionsError
 from nnlo.experiments.delays import BatchDelay, parse_delay
 from nnlo.experiments.dinno_results import ResultsOptions
 from nnlo.experiments.file_names import slug
+from nnlo.experiments.options import RunFactory
 from nnlo.experiments.yaml_document import YamlDocument, convert_setting, flags_as_keys, normalized_entries
-from nnlo.manager import MPIManager
 from nnlo.options import Options, build_options, fields_of, option, to_plain_value
-from nnlo.resolve.held_out import HeldOutFiles
 from nnlo.text.redaction import mask, redact
 from nnlo.text.yaml_reader import KeyPath, convert_untyped, is_null
 from nnlo.topology import Topology
@@ -138,38 +136,6 @@ class RunSpec:
         """The run in the format of the experiment file."""
         own = {"name": self.name, "workers": self.workers, "delays": self.delay.recorded()}
         return {name: value for name, value in {**own, **to_plain_value(self.options)}.items() if value is not None}
-
-
-class RunFactory(ABC):
-    """What experiments need to know about trainings: their options, and how to build a manager from them."""
-
-    @abstractmethod
-    def check_option(self, name: str, value: Any) -> Any:
-        """The value converted to the type of the option. Raises OptionsError."""
-
-    @abstractmethod
-    def can_sweep(self, name: str) -> bool:
-        """Whether a list stands for several values of the option, because a single value is never a list."""
-
-    @abstractmethod
-    def mode_independent_options(self, options: Mapping[str, Any], has_data: bool = False) -> dict[str, Any]:
-        """The options without the mode and those that only some modes read, with the optimizer settings in effect.
-
-        has_data: whether the experiment brings the data, so that none are looked for.
-        """
-
-    @abstractmethod
-    def build_manager(
-        self, options: Mapping[str, Any], comm: Any, datasets: tuple[Any, Any] | None = None, **changes: Any
-    ) -> MPIManager:
-        """Build the manager of a training on `comm`; `changes` override its arguments. Raises OptionsError.
-
-        datasets: the training and validation data, in place of those that the options or the model name.
-        """
-
-    @abstractmethod
-    def find_test_files(self, options: Mapping[str, Any]) -> HeldOutFiles | None:
-        """The test data that the options name; None if there are none. Raises OptionsError."""
 
 
 def _parse_workers(value: Any) -> int:

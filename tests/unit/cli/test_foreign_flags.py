@@ -4,9 +4,9 @@ import re
 
 import pytest
 
-from nnlo.cli.experiment import TrainingRunFactory
 from nnlo.drivers import OptimizationDriver, TrainingDriver
 from nnlo.errors import OptionsError
+from nnlo.experiments.options import RunFactory
 from tests.support.driver_inputs import OK, folder, history, trained
 
 __all__ = ["folder"]
@@ -50,7 +50,7 @@ def test_refusals(line, advice):
 
 def test_an_experiment_is_told_our_name():
     with pytest.raises(OptionsError, match="write batch: 32"):
-        TrainingRunFactory().check_option("batch_size", 32)
+        RunFactory().check_option("batch_size", 32)
 
 
 def test_a_split_of_one_trains_on_all_samples():

@@ -16,7 +16,6 @@ import pytest
 import yaml
 
 from nnlo import MPIManager
-from nnlo.cli.experiment import TrainingRunFactory
 from nnlo.drivers import ExperimentDriver, PlotResults
 from nnlo.errors import DataError, OptionsError
 from nnlo.experiments.comparing import format_options
@@ -24,6 +23,7 @@ from nnlo.experiments.delays import make_delay_sampler, parse_delay
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.file_names import slug
 from nnlo.experiments.files import ExperimentFiles
+from nnlo.experiments.options import RunFactory
 from nnlo.experiments.planner import ExperimentPlanner
 from nnlo.experiments.plots.comparison import group_runs
 from nnlo.experiments.results import (
@@ -65,7 +65,7 @@ def document(tmp_path: Path, text: str) -> YamlDocument:
 
 
 def experiment(tmp_path: Path, text: str) -> Experiment:
-    return Experiment.read(document(tmp_path, text), TrainingRunFactory())
+    return Experiment.read(document(tmp_path, text), RunFactory())
 
 
 # What a file says.
@@ -467,7 +467,7 @@ def test_the_description_in_the_folder_can_be_run_again(tmp_path: Path) -> None:
     first = experiment(tmp_path, "runs: [{name: '1e5'}, {name: '1.5'}, {name: 'no'}]").with_options(folder=tmp_path)
     files = ExperimentFiles(first)
     files.create({}, {})
-    again = Experiment.read(YamlDocument(files.path / "experiment.yaml"), TrainingRunFactory())
+    again = Experiment.read(YamlDocument(files.path / "experiment.yaml"), RunFactory())
     assert [run.name for run in again.runs] == ["1e5", "1.5", "no"]
     assert ExperimentFiles(first.with_options(verbose=True)).path == files.path, "how much is shown changes no result"
 
@@ -475,7 +475,7 @@ def test_the_description_in_the_folder_can_be_run_again(tmp_path: Path) -> None:
 def test_workers_alone_need_no_number_of_workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("nnlo.experiments.planner.world_comm", lambda: SimpleNamespace(size=4))
     text = "experiment: {model: mlp, solo: true}\nruns: [{name: a}, {name: b, workers: 2}]"
-    found = ExperimentPlanner(document(tmp_path, text), experiment(tmp_path, text), TrainingRunFactory()).experiment
+    found = ExperimentPlanner(document(tmp_path, text), experiment(tmp_path, text), RunFactory()).experiment
     assert [run.workers for run in found.runs] == [3, 2]
 
 
@@ -504,7 +504,7 @@ def test_workers_fill_the_ranks(size: int, workers: list[int], tmp_path: Path, m
         "experiment: {model: mlp}\n"
         "runs: [{name: a}, {name: b, n_masters: 3}, {name: c, n_processes: 2}, {name: d, n_processes: 2, workers: 2}]"
     )
-    found = ExperimentPlanner(document(tmp_path, text), experiment(tmp_path, text), TrainingRunFactory()).experiment
+    found = ExperimentPlanner(document(tmp_path, text), experiment(tmp_path, text), RunFactory()).experiment
     assert [run.workers for run in found.runs] == workers
 
 
@@ -512,7 +512,7 @@ def test_ranks_for_masters_are_asked_for(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr("nnlo.experiments.planner.world_comm", lambda: SimpleNamespace(size=5))
     text = "runs: [{name: a, model: mlp, n_masters: 3, workers: 4}]"
     with pytest.raises(OptionsError, match="4 workers take 7 ranks, not 5: mpirun -np 7"):
-        ExperimentPlanner(document(tmp_path, text), experiment(tmp_path, text), TrainingRunFactory())
+        ExperimentPlanner(document(tmp_path, text), experiment(tmp_path, text), RunFactory())
 
 
 def test_the_baseline_of_votes_has_a_rate_for_gradients(tmp_path: Path) -> None:

@@ -10,12 +10,12 @@ import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nnlo.cli.experiment import TrainingRunFactory
 from nnlo.data.lists import read_list
 from nnlo.drivers import ExperimentDriver, TrainingDriver
 from nnlo.errors import DataError, NnloError, OptionsError
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.files import fingerprint_inputs
+from nnlo.experiments.options import RunFactory
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.optimize.space_file import read_space
 from nnlo.options import parse_literal, parse_params
@@ -26,7 +26,7 @@ from nnlo.topology.graphs import GraphOptions
 from tests.support.hdf5 import copy_file
 
 COMMAND = TrainingDriver.command()
-FACTORY = TrainingRunFactory()
+FACTORY = RunFactory()
 seeded = settings(derandomize=True, database=None, deadline=None, max_examples=60)
 
 
