@@ -14,31 +14,34 @@ from nnlo.checkpoint.take_over import earlier_fingerprint
 from nnlo.cli.command import Command, run
 from nnlo.cli.evaluate import complete_options, evaluate, format_metrics
 from nnlo.cli.predict import write_predictions
-from nnlo.cli.tested_training import train_and_test
 from nnlo.cli.training import PROG, command
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import all_gather_sync, broadcast_result, run_on_all_sync
-from nnlo.errors import OptionsError
+from nnlo.errors import Finished, OptionsError
 from nnlo.logs import RunWarnings, configure_logging
+from nnlo.manager import MPIManager
 from nnlo.manager.guard import watch_for_hangs
 from nnlo.optim.spec import MODEL_OPTIMIZER
 from nnlo.options import build_options, flag_of
+from nnlo.reporting.files import OutputFiles
 from nnlo.reporting.loggers.run_log import log_command
 from nnlo.resolve.data_lists import with_test_files
 from nnlo.resolve.early_device import take_device_early
-from nnlo.resolve.held_out import HeldOutFiles
+from nnlo.resolve.held_out import HeldOutFiles, run_alone
 from nnlo.resolve.option_set import Values
 from nnlo.resolve.overrides import log_overrides
 from nnlo.resolve.training import ResolvedConfig, build_manager, load_config, may_compile_optimizer
 from nnlo.runtime.accelerator import count_devices
 from nnlo.runtime.held_signal import hold_sigusr1
 from nnlo.runtime.launcher import launched_rank
+from nnlo.runtime.status import read_json
 from nnlo.runtime.watchdog import SET_UP, watched
 from nnlo.text.formatting import pluralize
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import OutputArguments
 from nnlo.training.config.devices import CPU
 from nnlo.training.config.faults import FaultToleranceArguments
+from nnlo.training.history import is_same_run
 from nnlo.training.recorder import RESTORED_EPOCH
 from nnlo.training.replay import ReplayArguments
 
@@ -202,10 +205,59 @@ def train(argv: Sequence[str] | None = None, command_line: Command | None = None
     elif user_options.get("evaluate") is not None:
         evaluate(manager, user_options, test_files)
     elif test_files:
-        train_and_test(manager, test_files, partial(print_summary, manager))
+        train_and_test(manager, test_files)
     else:
         manager.train()
         print_summary(manager)
+
+
+def train_and_test(manager: MPIManager, test_files: HeldOutFiles) -> None:
+    """Train, unless an earlier job has done so, and add the test score to the history. All ranks call this.
+
+    Both are one job, which is done only when the history has that score.
+    """
+    comm = world_comm()
+    with manager.include_test() as trained:
+        try:
+            manager.train()
+        except Finished as finished:
+            if not broadcast_result(partial(_resume_test, manager)):
+                finished.args = (f"{finished}; to score --test-data without training, add --evaluate",)
+                raise
+        try:
+            scores = test_files.score_trained(manager, trained, comm)
+            run_alone(comm, partial(_record_test, manager, scores, str(test_files.options["test_data"])))
+        finally:  # the weights are written, whatever happens to the test
+            print_summary(manager)
+
+
+def _resume_test(manager: MPIManager) -> bool:
+    """Whether the manager's finished training lacks its test score. If so, the manager takes over its files."""
+    files = manager.files
+    history = manager.history
+    checkpoints = manager.job.config.checkpoints
+    if files is None or history is None or checkpoints.checkpoint != checkpoints.source:
+        return False
+    if files.history not in files.written:  # a time stamp in the names is that of the job that has trained
+        files = OutputFiles(files.folder, manager.job.builder.name, history["trial"], True, files.selection)
+    written = read_json(files.history, retries=True)
+    if "test" in written or (written and not is_same_run(written, history)):
+        return False
+    manager.files = files
+    manager.history = written | history
+    return True
+
+
+def _record_test(manager: MPIManager, scores: dict[str, float] | None, test_data: str) -> None:
+    history = manager.history
+    assert history is not None
+    history["test"] = scores
+    history["test_data"] = test_data
+    manager.guard.verify()
+    if files := manager.files:
+        files.write_history(history)
+        if files.selection.report:
+            files.write_report(history)
 
 
 @keep_backend()

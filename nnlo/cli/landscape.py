@@ -16,9 +16,8 @@ from nnlo.comm.agreement import run_on_all, run_on_all_sync
 from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
 from nnlo.landscape.analysis import Analysis
-from nnlo.landscape.comparison import columns_of
 from nnlo.landscape.options import LandscapeOptions
-from nnlo.landscape.plots import PICTURES, draw
+from nnlo.landscape.plots import PICTURES, columns_of, draw
 from nnlo.logs import configure_logging
 from nnlo.manager.checks import choose_masterless_world
 from nnlo.options import Options, build_options, option

@@ -25,6 +25,7 @@ from nnlo.experiments.experiment import ALONE, Experiment
 from nnlo.experiments.file_names import file_stems, slug, truncate
 from nnlo.experiments.mapping import MAPS_FILE, draw_survey
 from nnlo.experiments.minima import draw_minima
+from nnlo.experiments.planner import RunData
 from nnlo.experiments.plots.figures import draw_all, draw_graph
 from nnlo.experiments.results import WEIGHTS_FILE, RunResult, UpdateLog, read_result
 from nnlo.experiments.reuse.earlier_runs import (
@@ -38,7 +39,6 @@ from nnlo.experiments.reuse.earlier_runs import (
     EarlierRuns,
     StoredFolder,
 )
-from nnlo.experiments.reuse.run_data import RunData
 from nnlo.experiments.reuse.user_modules import (
     SCRIPT,
     SCRIPT_PREFIX,

@@ -16,9 +16,8 @@ from nnlo.experiments.results import RunResult
 from nnlo.experiments.runs import RunSpec
 from nnlo.experiments.yaml_document import without_flags
 from nnlo.landscape.analysis import Analysis
-from nnlo.landscape.comparison import draw_comparison
 from nnlo.landscape.options import LandscapeOptions
-from nnlo.landscape.plots import Results, draw
+from nnlo.landscape.plots import Results, draw, draw_comparison
 from nnlo.manager import MPIManager
 from nnlo.manager.sharing import all_gather_tensors
 from nnlo.options import build_options, option

@@ -8,8 +8,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, lru_cache, partial
+from hashlib import blake2b
+from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import networkx as nx
 import numpy as np
@@ -21,13 +23,14 @@ from nnlo.comm import world_comm
 from nnlo.comm.costs import Host
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.datasets.wrappers import DatasetData
+from nnlo.data.lists import FileList, resolve_files
+from nnlo.data.stamps import DataStamp, stamp_files
 from nnlo.errors import DataError, NnloError, OptionsError
 from nnlo.experiments.delays import BatchDelay, make_delay_sampler
 from nnlo.experiments.dinno_results import ResultsOptions
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.options import RunFactory
 from nnlo.experiments.results import expected_metrics
-from nnlo.experiments.reuse.run_data import RunData
 from nnlo.experiments.runs import GRAPH_CHOICES, RunSpec
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.lidar import Drive, Survey
@@ -39,6 +42,7 @@ from nnlo.manager.provenance import fingerprint_data
 from nnlo.manager.result import TrainedModel
 from nnlo.resolve.data_lists import with_test_files
 from nnlo.resolve.held_out import HeldOutFiles
+from nnlo.storage.provenance import DataFingerprint
 from nnlo.topology import Topology
 from nnlo.topology.mixing import Mixing
 from nnlo.training.plan.job_plan import JobPlan
@@ -49,6 +53,33 @@ PROG = "ExperimentDriver"
 _THIS_PROCESS = SimpleNamespace(rank=0, size=1)
 FIEDLER_TOLERANCE = 0.01
 _GRAPH_DRAWS = 500
+
+
+class RunData(NamedTuple):
+    """The data of a run. Its files are inputs of the experiment, whoever has named them.
+
+    Attributes:
+        lists: Its files, by the option that stands for them, such as "train_data".
+        is_in_files: False if the user's code supplies some data as objects, whose origin nnlo cannot see.
+        fingerprints: Those of some samples of these objects. They can show a change, but cannot rule one out.
+    """
+
+    lists: Mapping[str, FileList]
+    is_in_files: bool
+    fingerprints: Sequence[DataFingerprint] = ()
+
+    def _list_files(self, option: str) -> list[str]:
+        try:
+            return resolve_files(self.lists[option], option)
+        except DataError:  # which the run reports, unless the user's reader takes this name
+            return [str(self.lists[option])]
+
+    def stamp(self, origin: Path) -> DataStamp:
+        """The present state of the data; see `stamp_files`."""
+        digest, has_only_files = stamp_files([self._list_files(option) for option in self.lists], origin)
+        if self.fingerprints:
+            digest = blake2b(ascii((digest, self.fingerprints)).encode(), digest_size=8).hexdigest()
+        return DataStamp(digest, has_only_files and self.is_in_files)
 
 
 class ExperimentPlanner:

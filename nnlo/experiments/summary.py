@@ -8,7 +8,7 @@ from typing import Any
 
 from nnlo.experiments.comparing import Setting, Spread, group_seeds, option_cell, swept_options
 from nnlo.experiments.results import RunResult, bytes_sent, epoch_bytes, epoch_updates, metric_value, node_ranges
-from nnlo.landscape.comparison import columns_of
+from nnlo.landscape.plots import columns_of
 from nnlo.storage.io.csv_rows import csv_row
 
 FIXED_COLUMNS = ("run", "outcome", "workers", "epochs", "updates", "seconds", "bytes")

@@ -16,8 +16,7 @@ from nnlo.logs import LOG, announce
 from nnlo.manager.devices import DeviceAssignment, log_assignment
 from nnlo.manager.schedule_check import describe_epoch_steps, describe_fewer_steps
 from nnlo.optim.optimizer_set import OptimizerSet, as_list
-from nnlo.reporting.advice import describe_global_batch, describe_repeated_reading
-from nnlo.reporting.devices import describe_carrier, describe_computing
+from nnlo.reporting.advice import describe_carrier, describe_computing, describe_global_batch, describe_repeated_reading
 from nnlo.roles.context import RankContext
 from nnlo.roles.peers.route import describe_missing_overlap
 from nnlo.roles.plan import Backend, ExchangePlan

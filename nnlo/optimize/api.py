@@ -16,7 +16,6 @@ from nnlo.manager import MPIManager
 from nnlo.manager.provenance import describe_loss
 from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.files import SearchFiles, read_search_to_resume
-from nnlo.optimize.first_points import read_points
 from nnlo.optimize.launch import divide_ranks, launch_search
 from nnlo.optimize.objective import DEFAULT_OBJECTIVE, FigureOfMerit, choose_objectives
 from nnlo.optimize.plan import SearchPlan
@@ -24,7 +23,7 @@ from nnlo.optimize.pruners import Pruner, check_folds, pruner_of
 from nnlo.optimize.search import Limits, Search
 from nnlo.optimize.searchers.base import create_searcher
 from nnlo.optimize.space import Space
-from nnlo.optimize.space_file import as_space
+from nnlo.optimize.space_file import as_space, read_points
 from nnlo.optimize.training.allocation import Allocation
 from nnlo.optimize.training.space_checks import LOSSES
 from nnlo.optimize.training.stored import SHARES_BATCHES

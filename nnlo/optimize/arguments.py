@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.first_points import read_points
 from nnlo.optimize.objective import BEST, DEFAULT_OBJECTIVE, LAST
 from nnlo.optimize.pruners import PRUNERS, check_folds
 from nnlo.optimize.search import MAX_FAILURES, Limits
@@ -16,6 +15,7 @@ from nnlo.optimize.searchers import SEARCHERS, Searcher
 from nnlo.optimize.searchers.base import DEFAULT_ITERATIONS, create_searcher
 from nnlo.optimize.searchers.optuna import GivenSampler
 from nnlo.optimize.space import Space
+from nnlo.optimize.space_file import read_points
 from nnlo.options import Options, flag_of, option
 from nnlo.topology.blocks import DEFAULT_SIZE
 from nnlo.training.config.checkpoint import parse_duration

@@ -24,7 +24,7 @@ from nnlo.optimize.training.allocation import BlockRoles
 from nnlo.optimize.training.block import DISPATCHER, TrialTrainer
 from nnlo.optimize.training.cross_validation import FoldTrainer, TopologyFactory, fold_group_of
 from nnlo.optimize.training.trainer import ManagerFactory, ManagerTrainer, TrainingRunner
-from nnlo.reporting.devices import describe_carrier, describe_computing
+from nnlo.reporting.advice import describe_carrier, describe_computing
 from nnlo.runtime.alarm import alarm_scope
 from nnlo.runtime.held_signal import release_sigusr1
 from nnlo.runtime.reservation import LOCK_FILE, Reservation

@@ -1,10 +1,13 @@
-"""Advice in the log: how the number of workers affects a run, and how to wait less for the training data."""
+"""Lines for the log: what a run computes on, how the number of workers affects it, and how to wait less for data."""
 
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
+
+import torch
 
 from nnlo.data.cut import LEAST_PART
 from nnlo.data.datasets.wrappers import DatasetData, IterableData
@@ -12,6 +15,7 @@ from nnlo.data.h5 import H5Data
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.errors import DataError
 from nnlo.logs import announce
+from nnlo.text.formatting import pluralize
 from nnlo.training.plan.job_plan import JobPlan
 
 #: From this share of a run on, and these seconds, the wait for a server is worth a line.
@@ -129,3 +133,29 @@ def _advise_on_compression(data: H5Data, file: str, compressions: list[str], thr
         return f"leave out --read-threads 0, so that all cores decode, or {_STORE_PLAIN}"
     chunks = data.suggest_chunks(file, sys.maxsize)
     return f"{_STORE_PLAIN}, or store {chunks} (small chunks are decoded on one core)"
+
+
+def describe_computing(gpu_models: Sequence[str], exchange: str = "") -> str:
+    """For example "computes on 8 GPUs (NVIDIA A100), gradients by NCCL".
+
+    Args:
+        gpu_models: The model of each GPU that is in use.
+        exchange: What travels between the ranks, and how; empty if nothing does. It is said only for GPUs,
+            where a detour through the host is worth mending.
+    """
+    if not gpu_models:
+        return "computes on the CPU"
+    counts = Counter(gpu_models)
+    models = [model if len(counts) == 1 else f"{count} x {model}" for model, count in counts.items()]
+    place = f"{pluralize(len(gpu_models), 'GPU')} ({', '.join(models)})"
+    return ", ".join(filter(None, [f"computes on {place}", exchange]))
+
+
+def describe_carrier(route: str) -> str:
+    """How GPUs' tensors travel, such as "by NCCL", given the `route` of an exchange plan (empty for MPI)."""
+    if not route.startswith("by "):
+        return "through the host and MPI"
+    backend = route.removeprefix("by ")
+    if backend == "nccl" and torch.version.hip:  # torch gives AMD's library the name of NVIDIA's
+        return "by RCCL"
+    return f"by {backend.upper()}" if backend.endswith("ccl") else route

@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from nnlo.optimize.dimensions import position_of
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.space import Categorical, Dimension, Integer, NumericRange
-from nnlo.reporting.plots.marks import is_wide
-from nnlo.reporting.plots.ticks import choose_ticks, thin_out
+from nnlo.reporting.plots.marks import choose_ticks, is_wide, thin_out
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

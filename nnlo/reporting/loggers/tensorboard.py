@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
-from nnlo.reporting.loggers.base import LogFile
+from nnlo.reporting.loggers.lines import LogFile
 from nnlo.reporting.tracking.guard import TrackerGuard
 from nnlo.storage.io.files import file_stem
 from nnlo.training.callbacks import Logs, OutputCallback

@@ -9,9 +9,8 @@ from dataclasses import dataclass
 
 from markupsafe import Markup, escape
 
-from nnlo.reporting.plots.marks import FEW_POINTS, is_wide
+from nnlo.reporting.plots.marks import FEW_POINTS, choose_ticks, format_tick, is_wide
 from nnlo.reporting.plots.series import EPOCHS, Curve, XAxis, has_whole_ticks
-from nnlo.reporting.plots.ticks import choose_ticks, format_tick
 
 _MOST_LOG_TICKS = 8
 

@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from nnlo.comm.virtual import VirtualWorld
+from nnlo.drivers.PlotHistory import PlotHistoryArguments, write_plot_and_report
 from nnlo.errors import Preempted
-from nnlo.reporting.plot_history import PlotHistoryArguments, write_plot_and_report
 from nnlo.reporting.plots.curves import draw_curves
 from nnlo.reporting.report.charts import learning_charts
 from nnlo.storage.io.files import write_history

@@ -8,7 +8,7 @@ import torch
 import nnlo
 from nnlo.logs import WARNED_ONCE, warn_once
 from nnlo.manager import devices
-from nnlo.reporting.devices import describe_carrier, describe_computing
+from nnlo.reporting.advice import describe_carrier, describe_computing
 from nnlo.runtime.accelerator import explain_missing_gpus, find_gpu_allotter
 
 DATA = (torch.eye(2), torch.arange(2))

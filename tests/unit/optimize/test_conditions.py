@@ -14,7 +14,6 @@ from torch import nn
 
 import nnlo
 from nnlo.errors import OptionsError
-from nnlo.optimize.first_points import read_points
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plots import View
 from nnlo.optimize.plots.dependence import partial_dependences
@@ -23,7 +22,7 @@ from nnlo.optimize.results import write_results
 from nnlo.optimize.searchers.base import point_key
 from nnlo.optimize.searchers.simple import GridSearcher
 from nnlo.optimize.space import Categorical, Integer, Real
-from nnlo.optimize.space_file import as_space, read_space, space_from_json
+from nnlo.optimize.space_file import as_space, read_points, read_space, space_from_json
 from nnlo.optimize.trial import Status, Trial
 from tests.support.search_plots import figure_of, lines_of
 from tests.support.searching import SEARCHER_CASES, make_searcher, points, search

@@ -15,7 +15,7 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from nnlo.cli.search import print_summary
+from nnlo.drivers.OptimizationDriver import print_summary
 from nnlo.errors import DataError, OptionsError
 from nnlo.optimize import optimize
 from nnlo.optimize.files import SearchFiles, trial_folder

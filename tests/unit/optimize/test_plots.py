@@ -21,8 +21,8 @@ from nnlo.optimize.plots.draw import PLOTS
 from nnlo.optimize.plots.style import STATUS_STYLES
 from nnlo.optimize.space_file import parse_dimension
 from nnlo.optimize.trial import BusyInterval, Status, Trial
+from nnlo.reporting.plots.marks import log_ticks
 from nnlo.reporting.plots.style import add_heading, open_figure
-from nnlo.reporting.plots.ticks import log_ticks
 from tests.support.search_plots import figure_of, lines_of
 
 to_hex = pytest.importorskip("matplotlib.colors").to_hex

@@ -18,8 +18,7 @@ from nnlo.options import to_plain_value
 from nnlo.reporting.plots.curves import draw_curves
 from nnlo.reporting.report.charts import load_charts
 from nnlo.reporting.report.configuration import default_options, environment_list, option_lists
-from nnlo.reporting.report.content import headline
-from nnlo.reporting.report.page import render_page
+from nnlo.reporting.report.page import headline, render_page
 from tests.support.reports import EVIL, full, read, rows
 
 GIB = 2**30
