@@ -8,7 +8,6 @@ from functools import partial
 from typing import Any, NoReturn
 
 import nnlo.runtime.fast_import  # noqa: F401  (before anything imports torch)
-from nnlo import MPIManager
 from nnlo.adapter import keep_backend
 from nnlo.checkpoint.take_over import earlier_fingerprint
 from nnlo.cli.command import Command, run

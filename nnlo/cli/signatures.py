@@ -166,14 +166,10 @@ def format_modules() -> dict[str, str]:
     trials = _select_types(search, set(search) - {*DRIVER_OPTIONS, *FILE_OPTIONS, *SINGLE_TRAINING_OPTIONS})
     trials |= _OBJECT_TYPES | _KERAS_KEYWORDS | _DIRECTION_KEYWORDS | _TRIAL_KEYWORDS
     parameters = "\n".join(f"        {name}: {kind} = None," for name, kind in trials.items())
+    by_function = {"fit": fit, "init": init, "evaluate": evaluate, "predict": predict}
+    items = {name: _format_items(types) for name, types in by_function.items()}
     return {
-        "training.py": _fill_module(
-            _TRAINING_MODULE,
-            fit=_format_items(fit),
-            init=_format_items(init),
-            evaluate=_format_items(evaluate),
-            predict=_format_items(predict),
-        ),
+        "training.py": _fill_module(_TRAINING_MODULE, **items),
         "search.py": _fill_module(_SEARCH_MODULE, function=_format_items(function), training=parameters),
     }
 

@@ -7,7 +7,7 @@ and their names reported.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -159,11 +159,13 @@ class _Translator:
             self.document.fail(place, f"{place[-1]}: expected settings by name")
         return node
 
-    def _entries(self, place: KeyPath) -> Iterator[tuple[str, Any, KeyPath]]:
-        """Yield name, value and place of each entry in a mapping; ignored ones are only noted in `ignored`."""
+    def _entries(self, place: KeyPath, known: Collection[str] = ()) -> Iterator[tuple[str, Any, KeyPath]]:
+        """Yield name, value and place of each entry that is not ignored; with `known` names, refuse any other."""
         for name, value in self.mapping(place).items():
             if name in IGNORED:
                 self.ignored.add(name)
+            elif known and name not in known:
+                self._fail_unknown((*place, str(name)), known)
             else:
                 yield str(name), value, (*place, str(name))
 
@@ -201,7 +203,8 @@ class _Translator:
         renamed = {"name": "name", "output_metadir": "folder", "seed": "seed", "writeout": "writeout"}
         has_lidar = "data" in self.mapping(("experiment",))
         losses = LIDAR_LOSSES if has_lidar else LOSSES
-        for name, value, place in self._entries(("experiment",)):
+        others = ("data_dir", "data", "data_split_type", "loss", "graph", "model", "individual_training", "scaling")
+        for name, value, place in self._entries(("experiment",), (*renamed, *others)):
             if name in renamed:
                 self._set_common(renamed[name], value, place)
             elif name == "data_dir":
@@ -218,9 +221,6 @@ class _Translator:
                 self._translate_model(place, has_lidar)
             elif name == "individual_training":
                 self._translate_solo(place)
-            elif name != "scaling":
-                others = ("data_dir", "data", "data_split_type", "loss", "graph", "model", "individual_training")
-                self._fail_unknown(place, (*renamed, *others, "scaling"))
         self.common.setdefault("loss", next(iter(losses.values())))
         if has_lidar:
             self.common["model"] = "density"
@@ -240,12 +240,10 @@ class _Translator:
 
     def _translate_lidar(self, place: KeyPath) -> None:
         lidar = {}
-        for name, value, inner in self._entries(place):
+        for name, value, inner in self._entries(place, (*PLAN_SETTINGS, *LIDAR_OPTIONS)):
             if name in LIDAR_OPTIONS:
                 lidar[LIDAR_OPTIONS[name]] = self._convert(inner, value)
                 self.lines["experiment", "lidar", LIDAR_OPTIONS[name]] = inner
-            elif name not in PLAN_SETTINGS:
-                self._fail_unknown(inner, (*PLAN_SETTINGS, *LIDAR_OPTIONS))
         split = self.mapping(place).get("split_type", "trajectory")
         is_random = self._look_up((*place, "split_type"), split, ("trajectory", "random")) == "random"
         subfolder = None if is_random else self._require((*place, "waypoint_subdir"), str)
@@ -256,26 +254,21 @@ class _Translator:
             self.document.fail((*place, "data_dir"), f"data_dir: {error}")
         self._set_common("lidar", lidar, place)
 
-    def _fail_unknown(self, place: KeyPath, known: tuple[str, ...]) -> None:
+    def _fail_unknown(self, place: KeyPath, known: Collection[str]) -> None:
         self.document.fail(place, f"unknown setting '{place[-1]}': there are {', '.join(known)}")
 
     def _translate_graph(self, place: KeyPath) -> None:
         kind = self._look_up((*place, "type"), self.mapping(place).get("type"), GRAPHS)
         names = {"num_nodes": "workers", "type": "graph", "p": "graph_p", "gen_attempts": "graph_attempts"}
-        for name, value, inner in self._entries(place):
-            if name not in names:
-                self._fail_unknown(inner, tuple(names))
-            elif kind == "random" or name in ("num_nodes", "type"):
+        for name, value, inner in self._entries(place, names):
+            if kind == "random" or name in ("num_nodes", "type"):
                 self._set_common(names[name], value, inner)
 
     def _translate_model(self, place: KeyPath, has_lidar: bool) -> None:
         """Translate the model's settings; MNIST's pixels are normalised, as in the published runs."""
         known = DENSITY_PARAMS if has_lidar else MODEL_PARAMS
         params: dict[str, Any] = {} if has_lidar else {"normalize": True}
-        for name, value, inner in self._entries(place):
-            if name not in known:
-                self._fail_unknown(inner, tuple(known))
-            params[known[name]] = value
+        params |= {known[name]: value for name, value, _ in self._entries(place, known)}
         self._set_common("model_params", params, place)
 
     def _translate_solo(self, place: KeyPath) -> None:
@@ -295,10 +288,8 @@ class _Translator:
 
     def translate_scaling(self, place: KeyPath) -> None:
         """Repeat the one problem for evenly spaced numbers of nodes, or Fiedler values; nodes have whole classes."""
-        for name, _, inner in self._entries(place):
-            if name not in SCALING_SETTINGS:
-                self._fail_unknown(inner, SCALING_SETTINGS)
-        constant = self._look_up((*place, "const"), self.mapping(place).get("const"), ("fiedler", "num_nodes"))
+        settings = {name: value for name, value, _ in self._entries(place, SCALING_SETTINGS)}
+        constant = self._look_up((*place, "const"), settings.get("const"), ("fiedler", "num_nodes"))
         trials = self._require((*place, "num_trials"), int)
         if not 1 <= trials <= MAX_RUNS:
             self.document.fail((*place, "num_trials"), f"num_trials must be from 1 to {MAX_RUNS:,}, not {trials}")

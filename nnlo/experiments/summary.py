@@ -34,27 +34,23 @@ def _build_table(results: Sequence[RunResult], show: Sequence[str] = ()) -> tupl
             if name in node_metrics:
                 ranges = node_ranges(result, name)
                 row += [*ranges[-1], result.last.get(name)] if ranges else [None, None, None]
-    landscape_columns = _landscape_columns(results)
-    test_columns = _test_columns(results)
-    header += [*landscape_columns, *test_columns, "bytes_sent"]
+    score_columns = _score_columns(results)
+    header += [*score_columns, "bytes_sent"]
     for row, result in zip(body, results, strict=True):
-        row += map(columns_of(result.landscape).get, landscape_columns)
-        row += map(result.test_figures.get, test_columns)
+        row += map((columns_of(result.landscape) | result.test_figures).get, score_columns)
         row.append(bytes_sent(result))
     return header, body
 
 
-def _test_columns(results: Sequence[RunResult]) -> list[str]:
-    return list(dict.fromkeys(name for result in results for name in result.test_figures))
+def _score_columns(results: Sequence[RunResult]) -> list[str]:
+    """The figures that were measured after the trainings: those of the minima, and then those of the tests."""
+    scores = [*(columns_of(result.landscape) for result in results), *(result.test_figures for result in results)]
+    return list(dict.fromkeys(name for figures in scores for name in figures))
 
 
 def _option_columns(results: Sequence[RunResult], header: Sequence[str]) -> dict[str, str]:
     """{column: swept option}. An option that is named like a figure, such as `epochs`, gets a prefix."""
     return {f"option_{key}" if key in header else key: key for key in swept_options(results) if key != "workers"}
-
-
-def _landscape_columns(results: Sequence[RunResult]) -> list[str]:
-    return list(dict.fromkeys(name for result in results for name in columns_of(result.landscape)))
 
 
 def _fixed_cells(result: RunResult) -> list[Any]:
@@ -118,7 +114,7 @@ def format_table(results: Sequence[RunResult], show: Sequence[str] = ()) -> str:
     """
     header, body = _build_table(results, show)
     metrics = {name for result in results for name in result.metrics(show)}
-    metrics |= {*_test_columns(results), *_landscape_columns(results)} - {"trace_error"}
+    metrics |= set(_score_columns(results)) - {"trace_error"}
     figures = ["epochs", "updates", "seconds", "bytes", *(name for name in header if name in metrics)]
     columns = ["run", "outcome", *figures]
     runs = _align([columns, *([_format_cell(row[header.index(name)]) for name in columns] for row in body)])

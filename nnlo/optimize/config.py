@@ -264,13 +264,13 @@ class SearchConfig:
             first = space.drop_unused({dimension.name: dimension.grid(2)[0] for dimension in space.dimensions})
             params = self.trial_options.build(first, binds=False)["model_params"]
             with self._trying_model(self.search.limits.trial_seconds):
-                return self._has_own_metrics(params)
+                return hasattr(self._build_and_note(params), "compute_metrics")
         return True
 
-    def _has_own_metrics(self, params: Mapping[str, Any]) -> bool:
+    def _build_and_note(self, params: Mapping[str, Any]) -> nn.Module:
         model = self.source.get_model(**params)
         self._shared.note_outputs(model)
-        return hasattr(model, "compute_metrics")
+        return model
 
     def file_compiles_optimizer(self) -> bool:
         """Whether the model file compiles an optimizer of Keras that trials are to use, since no other is named."""
@@ -281,13 +281,9 @@ class SearchConfig:
             options = TrialOptions(self._option_set, self.resolved, self._names)
             for point in list_probe_points(self.space):
                 with suppress(OptionsError, Hung), self._trying_model(self.search.limits.trial_seconds):
-                    return self._compiles_optimizer(options.build(point, binds=False)["model_params"])
+                    params = options.build(point, binds=False)["model_params"]
+                    return adapter_of(self._build_and_note(params)).compiled.get("optimizer") is not None
         return False
-
-    def _compiles_optimizer(self, params: Mapping[str, Any]) -> bool:
-        model = self.source.get_model(**params)
-        self._shared.note_outputs(model)
-        return adapter_of(model).compiled.get("optimizer") is not None
 
     @contextmanager
     def _trying_model(self, seconds: float) -> Iterator[None]:

@@ -27,6 +27,7 @@ from nnlo.experiments.results import RunResult, read_result
 from nnlo.experiments.reuse.user_modules import ModuleHashes, find_changed_files, select_scripts
 from nnlo.experiments.runs import RunSpec
 from nnlo.model import load_model
+from nnlo.runtime.status import read_json
 from nnlo.storage.io.strict_json import to_json_value
 from nnlo.text.redaction import equal_but_for_secrets, redact
 from nnlo.training.config.core import ModelArguments, TrainingArguments
@@ -259,11 +260,11 @@ class StoredFolder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.inputs = _read_mapping(path / INPUTS)
+        self.inputs = read_json(path / INPUTS)
         self.data_stamps: dict[str, str] = self.inputs.pop(DATA_STAMPS, {})
         self.modules: ModuleHashes = self.inputs.pop(MODULES, {})
         self.first_scripts = select_scripts(self.modules).difference(self.inputs.pop(LATER_SCRIPTS, ()))
-        self.has_this_version = _read_mapping(path / VERSIONS).get("nnlo") == __version__
+        self.has_this_version = read_json(path / VERSIONS).get("nnlo") == __version__
 
     @cached_property
     def description(self) -> Any:
@@ -298,10 +299,3 @@ class StoredFolder:
         """The names of the imported files of which the folder cannot tell whether its runs were trained with them."""
         names = select_scripts(imported) - self.first_scripts
         return list(dict.fromkeys(Path(imported[name]["file"]).name for name in names))
-
-
-def _read_mapping(path: Path) -> dict[str, Any]:
-    try:
-        return dict(json.loads(path.read_text(encoding="utf-8")))
-    except (OSError, TypeError, ValueError):
-        return {}
