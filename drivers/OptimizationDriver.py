@@ -186,10 +186,8 @@ def score_best_trial(
 ) -> None:
     """Print the summary, score the best trial's saved weights, and write the result beside them. All ranks call this.
 
-    Args:
-        search: The search on rank 0; None elsewhere.
-        space: Its space. Only plain choices can be sent to other ranks.
-        find_test: Gives the test data for the parameters of a trial.
+    Only rank 0 has the `search`, and it can send only plain choices of the `space`. `find_test` gives the test data for
+    the parameters of a trial.
     """
     best = search.best if search else None
     parameters = best.parameters if best else None

@@ -44,12 +44,12 @@ from nnlo.training.history import is_same_run
 from nnlo.training.recorder import RESTORED_EPOCH
 from nnlo.training.replay import ReplayArguments
 
+#: Why samples were not trained on, by the names of their counts in the history, and what is counted.
 _UNTRAINED = {
     "refused": ("refused as inf or nan, which --check-data looks for", "update"),
     "late": ("too late to be applied", "update"),
     "skipped": ("skipped as unreadable", "batch"),
 }
-"""Why samples were not trained on, by the names of their counts in the history, and what is counted."""
 
 
 def start_log(user_options: Values) -> None:

@@ -26,15 +26,15 @@ from nnlo.training.plan.job_plan import JobPlan
 
 Point = dict[str, Any]
 
+#: The quantities of horizontal axes: {name in a point: name of the axis}.
 AXES = {"epoch": "epochs", "updates": "rounds", "seconds": "seconds", "bytes": "bytes"}
-"""The quantities of horizontal axes: {name in a point: name of the axis}."""
+#: The same with the evaluations of a closure, which only the points of runs with one have.
 ALL_AXES = {**AXES, "evaluations": "evaluations"}
-"""The same with the evaluations of a closure, which only the points of runs with one have."""
+#: What is recorded of the nodes of a graph besides metrics; shown only on request.
 NODE_COUNTERS = ("forward_passes", "own_epochs")
-"""What is recorded of the nodes of a graph besides metrics; shown only on request."""
 _OPTIONAL_FIELDS = ("metric_modes", "landscape", "scores")
+#: Where `save_model` puts the weights of a run, without the suffix of the format.
 WEIGHTS_FILE = "weights/{}"
-"""Where `save_model` puts the weights of a run, without the suffix of the format."""
 GRAPH_METRICS = ("consensus", "consensus_max", "consensus_unit", *NODE_COUNTERS)
 
 

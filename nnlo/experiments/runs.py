@@ -85,14 +85,9 @@ MAX_RUNS = 10_000
 
 @dataclass(frozen=True)
 class RunSpec:
-    """One training of an experiment.
+    """One training of an experiment, with a unique `name`, from the entry at `place` in the file.
 
-    Attributes:
-        name: Its name, which is unique in the experiment.
-        options: Its options for TrainingDriver, and its `RunSettings`.
-        place: The entry in the file that it comes from.
-        workers: The number of workers; None for as many as the ranks allow.
-        delay: The artificial delay of its batches.
+    `options` are those of TrainingDriver and of `RunSettings`. `workers` is None for as many as the ranks allow.
     """
 
     name: str

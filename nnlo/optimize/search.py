@@ -33,15 +33,13 @@ from nnlo.storage.io.atomic import WriteError, names_full_disk
 from nnlo.text.formatting import pluralize
 from nnlo.text.redaction import redact_message
 
+#: A trial whose ranks have died this many times is taken to be the cause, and fails.
+#: If only the whole job is known to have died, it fails the next time, and until then trains beside no other suspect.
 MAX_DEATHS = 2
-"""A trial whose ranks have died this many times is taken to be the cause, and fails.
-
-If only the whole job is known to have died, it fails the next time, and until then trains beside no other suspect.
-"""
+#: Trials in a row that may fail; one more ends the search.
 MAX_FAILURES = 5
-"""Trials in a row that may fail; one more ends the search."""
+#: The reason of a running trial that should have ended. If its ranks or the job die then, it is the cause.
 OVERDUE = "it has exceeded --trial-timeout"
-"""The reason of a running trial that should have ended. If its ranks or the job die then, it is the cause."""
 #: When so many finalists have failed or were cut short again, no further one is tried.
 _MAX_LOST_FINALISTS = 3
 

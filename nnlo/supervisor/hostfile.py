@@ -49,12 +49,9 @@ class HostLine(NamedTuple):
 
 
 class HostList(NamedTuple):
-    """The hosts of a job.
+    """The ranks of each host of a job, and the `lines` of the user's file. A line without a number counts as one rank.
 
-    Attributes:
-        ranks: The ranks of each host. A line without a number counts as one.
-        separator: What stands between a host and its ranks, if the user has written a launcher's own syntax.
-        lines: The lines of the user's file, if there is one.
+    `separator` stands between a host and its ranks, if the user has written a launcher's own syntax.
     """
 
     ranks: dict[str, int]

@@ -12,12 +12,12 @@ import numpy as np
 from nnlo.experiments.comparing import Setting
 from nnlo.experiments.results import RunResult, is_higher_better, metric_value
 
+#: The length of a dash, in line widths.
 DASH = 4.0
-"""The length of a dash, in line widths."""
+#: Lines closer than this share of the panel's height cover one another.
 OVERLAP_DISTANCE = 0.01
-"""Lines closer than this share of the panel's height cover one another."""
+#: The share of their length that two lines may have in common without being dashed.
 MAX_SOLID_OVERLAP = 0.25
-"""The share of their length that two lines may have in common without being dashed."""
 
 
 class MeanCurve(NamedTuple):

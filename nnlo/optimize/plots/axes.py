@@ -20,20 +20,16 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 
+#: With at most this many evenly spaced values, trials often share one, and are spread around it.
 FEW_VALUES = 12
-"""With at most this many evenly spaced values, trials often share one, and are spread around it."""
-
+#: How far they are spread, as a share of the distance between two values; small enough to tell the values apart.
 JITTER = 0.3
-"""How far they are spread, as a share of the distance between two values; small enough to tell the values apart."""
-
+#: The least distance between two ticks whose labels do not overlap.
 MIN_TICK_GAP = 0.06
-"""The least distance between two ticks whose labels do not overlap."""
-
+#: The most characters in the label of a choice, unless it takes more to tell the choices apart.
 MAX_LABEL_LENGTH = 13
-"""The most characters in the label of a choice, unless it takes more to tell the choices apart."""
-
+#: How many more characters a label may have for that.
 EXTRA_LETTERS = 8
-"""How many more characters a label may have for that."""
 
 GOLDEN = (math.sqrt(5) - 1) / 2
 
@@ -134,12 +130,11 @@ def _are_distinct(texts: Sequence[str]) -> bool:
     return len(set(texts)) == len(texts)
 
 
+#: With fewer values than this, none is an outlier.
 MIN_VALUES_FOR_OUTLIERS = 8
-"""With fewer values than this, none is an outlier."""
-
+#: A value is an outlier if it is worse than the third quartile by more than this many times the distance from there to
+#: the best value.
 FENCE = 3.0
-"""A value is an outlier if it is worse than the third quartile by more than this many times the distance from there to
-the best value."""
 
 # Distances beyond the ends of the range, as shares of its length. A panel has a margin at each end. If it has
 # outliers or missing values, there is a band for them at the worse end instead.

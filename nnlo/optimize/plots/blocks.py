@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 WIDTH = 9.2
+#: If there are more blocks than this, their rows are thinner.
 MANY_BLOCKS = 16
-"""If there are more blocks than this, their rows are thinner."""
 
 DARK = (Status.DONE, Status.FAILED)
 CONTINUED_COLOR = "0.8"

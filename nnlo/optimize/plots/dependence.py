@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
+#: The fewest trials that a model is fitted to.
 MIN_TRIALS = 10
-"""The fewest trials that a model is fitted to."""
 
 POINTS = 40
 
@@ -73,18 +73,15 @@ def partial_dependences(view: View) -> dict[str, PartialDependence]:
 
 COLUMNS = 4
 PANEL_INCHES = 3.0, 2.5
+#: The most characters of a name; longer ones are shortened in the middle.
 MAX_NAME_LENGTH = 28
-"""The most characters of a name; longer ones are shortened in the middle."""
-
 #: The most tick labels of a panel: for a range, and for a categorical dimension.
 MAX_TICKS = 5
 MAX_CHOICES = 12
-
+#: How many characters of tick labels fit side by side; if there are more, the labels are rotated.
 MAX_LABEL_LETTERS = 26
-"""How many characters of tick labels fit side by side; if there are more, the labels are rotated."""
-
+#: The most that all bars of a categorical panel measure together, in points.
 TOTAL_BAR_LENGTH = 100
-"""The most that all bars of a categorical panel measure together, in points."""
 
 
 def title(view: View) -> str:

@@ -21,12 +21,10 @@ AXIS_INCHES = 1.2
 LETTER_INCHES = 0.085
 STRIP_INCHES = 0.07  # the width of the color scale beside the last axis
 GAP_INCHES = 0.05  # between an axis and its tick labels
-
+#: The most characters of a name; longer ones are shortened in the middle.
 MAX_NAME_LENGTH = 32
-"""The most characters of a name; longer ones are shortened in the middle."""
-
+#: Where the line of a trial passes below the axis of a hyperparameter that it does not use.
 UNUSED = -0.08
-"""Where the line of a trial passes below the axis of a hyperparameter that it does not use."""
 
 MAX_TICKS = 9
 MANY_TRIALS = 50

@@ -29,8 +29,8 @@ STATUS_STYLES = {
     Status.FAILED: StatusStyle("x", COLORS[1]),
 }
 INK = "0.15"
+#: The width of a legend column.
 LEGEND_INCHES = 2.3
-"""The width of a legend column."""
 
 
 def group_by_status(view: View) -> dict[Status, list[Trial]]:

@@ -65,8 +65,7 @@ class LogFile:
 class LineLogger(OutputCallback):
     """Base of callbacks that write a text file line by line; each line can be read as soon as it is written.
 
-    Args:
-        filename: None for the run's file with the class's `ending`.
+    Without a `filename`, that is the run's file with the class's `ending`.
     """
 
     ending: ClassVar[str]

@@ -66,10 +66,7 @@ def line_chart(
 ) -> Markup:
     """A chart of curves, each with its CSS class; empty if they have no finite values.
 
-    Args:
-        title: The description for screen readers.
-        zero: Whether the vertical axis includes 0.
-        edges: Two curves between which the area is shaded.
+    `title` is for screen readers. With `zero`, the vertical axis includes 0. The area between the `edges` is shaded.
     """
     everything = [*(edges or ()), *(curve for curve, _ in curves)]
     if not any(curve.finite_values for curve in everything):

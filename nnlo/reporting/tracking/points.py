@@ -19,8 +19,7 @@ class Point(NamedTuple):
 class AcceptedNames:
     """Replaces the characters that trackers refuse; different names stay different.
 
-    Args:
-        are_paths: Whether the tracker makes a file of each name. Beside the file "loss", "loss/recon" is "loss_recon".
+    With `are_paths`, the tracker makes a file of each name: beside the file "loss", "loss/recon" is "loss_recon".
     """
 
     def __init__(self, are_paths: bool = False) -> None:

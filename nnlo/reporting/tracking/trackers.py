@@ -41,11 +41,9 @@ class RunDescription(NamedTuple):
 
 
 class TrackedRun(ABC):
-    """An open run. A subclass is created with its description, its id if it exists already, and the run of its search.
+    """An open run, which is found again by its `id`, and by a user at its `location`.
 
-    Attributes:
-        id: What finds the run again.
-        location: Where a user finds it.
+    A subclass is created with its description, its id if it exists already, and the run of its search.
     """
 
     id: str
