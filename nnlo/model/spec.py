@@ -214,7 +214,8 @@ class ModelSpec:
         if train is None:
             raise OptionsError(f"{self.what}: the training data are None: give a Dataset, arrays or HDF5 files")
         are_tables = hasattr(train, "columns") and hasattr(val, "columns")  # which may differ in unread columns
-        if _is_array(train) and _is_array(val) and not are_tables and train.shape[1:] != val.shape[1:]:
+        are_arrays = _is_array(train) and _is_array(val) and not are_tables
+        if val is not None and are_arrays and train.shape[1:] != val.shape[1:]:
             raise OptionsError(
                 f"{self.what}: two arrays count as training and validation data, but their rows differ: for "
                 "inputs and labels, give (x, y) as the training data"

@@ -54,7 +54,7 @@ class _TensorPickler(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, value: Any) -> Any:
         if _is_in_script(value):  # the rank has it too, and cloudpickle would send a copy
             return NotImplemented
-        if not (type(value) is Tensor and _is_dense_on_cpu(value) and not vars(value) and value.numel() > 0):
+        if not _is_plain_tensor(value):
             return super().reducer_override(value)
         dense = value.resolve_conj().resolve_neg()
         by_stride = sorted(range(dense.dim()), key=dense.stride, reverse=True)
@@ -72,6 +72,10 @@ def _is_in_script(value: Any) -> bool:
         )
     except AttributeError:
         return False
+
+
+def _is_plain_tensor(value: Any) -> bool:
+    return type(value) is Tensor and _is_dense_on_cpu(value) and not vars(value) and value.numel() > 0
 
 
 def _is_dense_on_cpu(tensor: Tensor) -> bool:
