@@ -14,7 +14,6 @@ import nnlo
 from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.logs import LOG
 from nnlo.roles.compute import reducers
-from nnlo.roles.peers import worker
 from nnlo.runtime.watchdog import Watchdog
 from tests.mpi.bodies import bodies_test
 from tests.support.jobs import Built, labelled, same_bits
@@ -122,7 +121,7 @@ def body_long_vectors_travel_in_pieces(comm: MPI.Intracomm, transport) -> None:
 
     options = {"last_layer": wide_layers, "mode": "local", "epochs": 1, "transport": transport}
     whole, _ = on_two_ranks(comm, **options)
-    with patch.object(reducers, "PIECE_BYTES", 50_000), patch.object(worker, "PIECE_BYTES", 50_000):
+    with patch.object(reducers, "PIECE_BYTES", 50_000):
         assert same_bits(on_two_ranks(comm, **options)[0], whole)
 
 

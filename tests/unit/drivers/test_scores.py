@@ -12,6 +12,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import nnlo
+from nnlo.comm import world_comm
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.drivers import OptimizationDriver, TrainingDriver
 from nnlo.errors import DataError, OptionsError, StorageError
@@ -34,6 +35,12 @@ def folder(tmp_path, monkeypatch):
     write_h5("test.h5", features=2 * X, labels=Y)
 
 
+@pytest.fixture
+def real_comm(folder, monkeypatch):
+    """The test after a training needs a communicator."""
+    monkeypatch.setattr(TrainingDriver, "world_comm", world_comm)
+
+
 def load_model(path):
     model = nnlo.ModelPytorch(None, "mlp", inputs=8, hidden=4, classes=4).build_model().eval()
     model.load_state_dict(torch.load(path))
@@ -51,6 +58,7 @@ def evaluate(*flags):
     return json.loads(Path("scores/mlp_t_evaluation.json").read_text())
 
 
+@pytest.mark.usefixtures("real_comm")
 def test_the_best_weights_are_saved_and_tested_and_the_training_stays_the_same():
     plain = run_driver(*WORSENING)
     history = run_driver(*WORSENING, "--restore-best-weights", "--test-data", "test.h5", "--checkpoint", "cp")
@@ -78,6 +86,7 @@ def test_save_best_or_else_early_stopping_names_the_metric(flags, metric):
 
 
 @pytest.mark.parametrize(("flags", "choose"), [([], min), (["--no-restore-best-weights"], lambda losses: losses[-1])])
+@pytest.mark.usefixtures("real_comm")
 def test_early_stopping_ends_with_the_best_weights_unless_told_otherwise(flags, choose):
     history = run_driver(*WORSENING, "--early-stopping", "val_loss,<,2", "--test-data", "test.h5", *flags)
     losses = [entry["val_loss"] for entry in history["epochs"]]
