@@ -83,14 +83,14 @@ class ReadRecorder(TorchFunctionMode):
         if not is_in_place:  # to take a view reads nothing yet
             addresses -= outputs
         watched = {path: tensor for address in addresses for path, tensor in self._watched.get(address, ())}
+        if isinstance(target, Tensor):  # first, since a meter that is updated with `out=` must stay watched
+            overwritten = self._watched.pop(_find_storage(target), ())
+            self.read.update(path for path, tensor in overwritten if target.numel() < tensor.numel())
         if _is_meter_update(name, result) and all(tensor.numel() == 1 for tensor in watched.values()):
             self.meters.update(watched)
             self._watched.setdefault(_find_storage(result), []).extend((path, result) for path in watched)
         else:
             self.read.update(watched)
-        if isinstance(target, Tensor):
-            overwritten = self._watched.pop(_find_storage(target), ())
-            self.read.update(path for path, tensor in overwritten if target.numel() < tensor.numel())
         return result
 
 
