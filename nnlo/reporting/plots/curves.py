@@ -50,7 +50,6 @@ from nnlo.reporting.plots.style import COLORS, add_heading, has_matplotlib, open
 from nnlo.reporting.traits import describe_clock
 
 if TYPE_CHECKING:
-    pass
     from matplotlib.axes import Axes
 
 #: The size of a figure with two rows, and the height of an additional row, without their legends.
