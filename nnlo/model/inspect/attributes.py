@@ -17,8 +17,8 @@ from nnlo.torch_compat import MODULE_INTERNALS
 
 _TOTAL_WRITES = ("copy_", "zero_", "fill_", "normal_", "uniform_", "bernoulli_", "random_")
 _READS_AS_NUMBERS = ("item", "tolist", "numpy", "equal", "allclose", "__bool__", "__float__", "__int__", "__index__")
-#: What a step does to a meter, such as a running sum of its losses.
-_ARITHMETIC = ("add", "sub", "mul", "div", "truediv")
+#: A step only adds to a meter, such as the sum of its losses. A moving average may be used after a warm-up.
+_ADDITIONS = ("add", "add_", "__add__", "__iadd__", "__radd__")
 #: These look only at the shape, the type and the device.
 _LOOKALIKES = ("new_zeros", "new_ones", "new_empty", "new_full", "zeros_like", "ones_like", "empty_like")
 
@@ -51,7 +51,7 @@ class ReadRecorder(TorchFunctionMode):
     """Notes which tensors a pass depends on: it computes with their values, or overwrites only a part of them.
 
     The `tensors` to watch are given by the paths of their attributes, and `read` gets the paths with such a tensor.
-    Arithmetic on single numbers reads nothing until its result is read, and `meters` gets the paths that take part.
+    A sum of single numbers reads nothing until its result is read, and `meters` gets the paths that take part in one.
     """
 
     def __init__(self, tensors: Mapping[str, Sequence[Tensor]]) -> None:
@@ -96,7 +96,7 @@ class ReadRecorder(TorchFunctionMode):
 
 def _is_meter_update(name: str, result: Any) -> bool:
     is_number = type(result) is Tensor and result.numel() == 1 and not result.requires_grad
-    return is_number and name.strip("_").lstrip("ir") in _ARITHMETIC
+    return is_number and name in _ADDITIONS
 
 
 def _find_storage(tensor: Tensor) -> int:

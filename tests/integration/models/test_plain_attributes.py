@@ -46,12 +46,25 @@ class Recurrent(nn.Module):
 class Meters(nn.Module):
     """Keeps numbers for a log, which no output depends on."""
 
-    total = smoothed = 0.0
+    total = squares = 0.0
 
     def forward(self, x):
         self.total += x.detach().sum()
-        self.smoothed = 0.9 * self.smoothed + 0.1 * x.detach().mean()
+        self.squares = self.squares + x.detach().square().sum()
         return x
+
+
+class AverageAfterWarmUp(nn.Module):
+    """Uses its moving average only in later passes."""
+
+    passes = 0
+    average = 1.0
+
+    def forward(self, x):
+        if self.training:
+            self.passes += 1
+            self.average = 0.9 * self.average + 0.1 * x.detach().abs().mean()
+        return x / self.average if self.passes > 6 else x
 
 
 class Annealed(nn.Module):
@@ -70,8 +83,8 @@ class Annealed(nn.Module):
         return x * self.scale
 
 
-class ScaledInValidation(nn.CrossEntropyLoss):
-    """Divides the validation's loss by a number that the training only adds to."""
+class ShiftedInValidation(nn.CrossEntropyLoss):
+    """Adds to the validation's loss a number that the training only adds to."""
 
     def __init__(self):
         super().__init__()
@@ -80,7 +93,7 @@ class ScaledInValidation(nn.CrossEntropyLoss):
     def forward(self, output, labels):
         loss = super().forward(output, labels)
         if not self.training:
-            return loss / self.total
+            return loss + self.total
         self.total += loss.detach()
         return loss
 
@@ -92,11 +105,11 @@ def test_a_tensor_that_each_pass_overwrites_reaches_the_validation_from_divided_
 
 
 def test_a_sum_that_only_the_loss_of_validation_reads_is_state():
-    assert_plain(fit(make_loss=ScaledInValidation, comm=world(3)), train_plainly(make_loss=ScaledInValidation))
+    assert_plain(fit(make_loss=ShiftedInValidation, comm=world(3)), train_plainly(make_loss=ShiftedInValidation))
 
 
 @pytest.mark.parametrize("ranks", [3, 1, 2])
-@pytest.mark.parametrize("layer", [*LAYERS, Mean])
+@pytest.mark.parametrize("layer", [*LAYERS, Mean, AverageAfterWarmUp])
 def test_training_and_validation_equal_a_plain_loop(layer, ranks):
     found = fit(layer, comm=world(ranks))
     assert_plain(found, train_plainly(layer))

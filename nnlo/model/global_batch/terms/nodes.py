@@ -127,7 +127,8 @@ def is_of_all_samples(node: Any, samples: int) -> bool:
         and read_output_shape(earlier, 0)[:1] != read_output_shape(*list_operands(earlier)[0])[:1]
         for earlier in last
     )
-    has_rows = any(read_output_shape(earlier, 0)[:1] == (samples,) for earlier in last)
+    shapes = (read_output_shape(earlier, 0) for earlier in last)
+    has_rows = any(len(shape) > 1 and shape[0] == samples for shape in shapes)  # a vector may be one sample's output
     return samples > 1 and has_rows and not (takes_rows or is_of_one_sample(node, samples))
 
 
