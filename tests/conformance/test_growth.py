@@ -38,10 +38,10 @@ def measure_round(row, workers, monkeypatch):
     worker = GossipWorker if row.algo("mse", row.quadratic).algorithm.pattern is Pattern.GOSSIP else CollectiveWorker
     collective, run_round = VirtualTransport._collective, worker.train_step
 
-    def count(self, kind, memory, work, cost):
+    def count(self, kind, memory, work, steps, nbytes):
         if memory[0].dtype is not torch.float64:  # as the statistics are, with or without a codec
-            sent[self.id] += cost[1]
-        return collective(self, kind, memory, work, cost)
+            sent[self.id] += nbytes
+        return collective(self, kind, memory, work, steps, nbytes)
 
     async def measure(self):
         sent[self.transport.id] = 0

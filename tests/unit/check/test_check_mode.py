@@ -271,7 +271,7 @@ def test_the_noise_of_a_collate_fn_is_aligned_and_the_samples_are_logged_by_row(
 
     def read(rows, expected=None):
         log = SharedLog()
-        watch = partial(PartWatcher, make_draws=lambda _: Draws(expected), log=log, errors=OwnErrors())
+        watch = partial(PartWatcher, scope="batch 5", draws=Draws(expected), log=log, errors=OwnErrors())
         observer = SimpleNamespace(watch_reading=watch)
         monkeypatch.setattr(Observer, "current", observer)
         keys = PartKeys(np.arange(SAMPLES), rows, Reading(True, True, False, False, keeps_whole=True), seed=5)
