@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from nnlo.comm import size as size
     from nnlo.data import Data, H5Data
     from nnlo.errors import TrialPruned
-    from nnlo.loop import Run, init
+    from nnlo.loop.run import Run, init
     from nnlo.manager import MPIManager
     from nnlo.model import ModelBuilder, ModelFromJson, ModelPytorch
     from nnlo.model.global_batch.same_random import same_random
@@ -69,14 +69,14 @@ _MODULES = {
     "ModelFromJson": "nnlo.model",
     "ModelPytorch": "nnlo.model",
     "PerSample": "nnlo.tensors.gather.parts",
-    "Run": "nnlo.loop",
+    "Run": "nnlo.loop.run",
     "Trial": "nnlo.optimize.function.trial",
     "TrialPruned": "nnlo.errors",
     "average_gradients": "nnlo.model.manual.averaging",
     "evaluate": "nnlo.api",
     "fit": "nnlo.api",
     "gather": "nnlo.model.global_batch.step_group",
-    "init": "nnlo.loop",
+    "init": "nnlo.loop.run",
     "get_worker_info": "nnlo.runtime.worker_info",
     "predict": "nnlo.api",
     "rank": "nnlo.comm",

@@ -44,18 +44,3 @@ A loop has two states of the global random generators, which `loop/generators.py
 part, and else the script's. `same_random` (`model/global_batch/same_random.py`) seeds them by the step, in `fit` and in
 loops.
 """
-
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from nnlo.loop.run import Run, init
-
-__all__ = ["Run", "init"]
-
-
-def __getattr__(name: str) -> Any:
-    # Imported on first use: `nnlo.checkpoint` uses modules of this package, and is used by `run`.
-    if name in __all__:
-        return getattr(import_module("nnlo.loop.run"), name)
-    raise AttributeError(f"module 'nnlo.loop' has no attribute {name!r}")
