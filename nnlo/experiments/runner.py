@@ -46,7 +46,7 @@ from nnlo.logs import LOG
 from nnlo.manager import MPIManager
 from nnlo.reporting.files import OutputFiles
 from nnlo.resolve.held_out import may_lose_ranks
-from nnlo.runtime.threads import allowed_cores, count_read_threads, limit_read_threads
+from nnlo.runtime.threads import allowed_cores, count_read_threads, limit_threads
 from nnlo.storage.serialize import save_to_bytes
 from nnlo.text.redaction import redact_message
 from nnlo.training.history import package_versions
@@ -284,7 +284,7 @@ class RunPool:
 
     def __enter__(self) -> None:
         torch.set_num_threads(max(1, self._torch_threads // (1 + self._count)))
-        self._limits.enter_context(limit_read_threads(self._read_threads))
+        self._limits.enter_context(limit_threads(read=self._read_threads))
         self._futures = [self._threads.submit(self._supervise_process) for _ in range(self._count)]
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
@@ -336,7 +336,7 @@ def _serve_runs(connection: Connection, train: Callable[[str], RunOutput], threa
     """Train the runs whose names come, until None does."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the process at the other end gets it too, and ends this one
     torch.set_num_threads(threads)
-    with suppress(EOFError, BrokenPipeError), limit_read_threads(read_threads):
+    with suppress(EOFError, BrokenPipeError), limit_threads(read=read_threads):
         connection.send(None)
         while (name := connection.recv()) is not None:
             connection.send(train(name))

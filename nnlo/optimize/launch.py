@@ -32,8 +32,7 @@ from nnlo.runtime.status import supervised_status
 from nnlo.runtime.supervision import watch_supervisor
 from nnlo.runtime.threads import (
     ThreadLimits,
-    limit_read_threads,
-    limit_torch_threads,
+    limit_threads,
     own_placement,
     set_threads,
     share_read_threads,
@@ -106,7 +105,7 @@ def launch_search(
         places = await all_gather_object(transport, own_placement())
         read_threads = share_read_threads(transport.rank, places, masters=[DISPATCHER])
         torch_threads = ThreadLimits.of_this_process().share(transport.rank, places, masters=[DISPATCHER])
-        with limit_read_threads(read_threads), limit_torch_threads(torch_threads):
+        with limit_threads(read=read_threads, torch=torch_threads):
             return await run_search(transport, blocks, plan.create_search, trainer, signals)
 
     with (

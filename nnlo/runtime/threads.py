@@ -24,10 +24,8 @@ _CGROUPS = Path("/sys/fs/cgroup")
 
 #: This rank's `share_read_threads` in its latest training, evaluation or prediction on several ranks.
 _read_share: int | None = None
-#: The limit of `limit_read_threads`.
-_most_read_threads = math.inf
-#: The limit of `limit_torch_threads`.
-_most_torch_threads = math.inf
+#: The limits of `limit_threads`: for the threads that decode files, and for those of torch.
+_most_threads = {"read": math.inf, "torch": math.inf}
 
 
 def own_placement() -> Placement:
@@ -193,31 +191,18 @@ def count_read_threads() -> int:
         on_host = count_local_ranks()
         share = _within_quota(min(len(allowed_cores()), (os.cpu_count() or 1) // on_host), on_host)
     loader_worker = get_worker_info()
-    return max(1, int(min(share, _most_read_threads)) // (loader_worker.num_workers if loader_worker else 1))
+    return max(1, int(min(share, _most_threads["read"])) // (loader_worker.num_workers if loader_worker else 1))
 
 
 @contextmanager
-def limit_read_threads(most: int) -> Iterator[None]:
-    """A context for trainings that share their cores with other trainings, as those of a search do."""
-    global _most_read_threads
-    before = _most_read_threads
-    _most_read_threads = min(before, most)
+def limit_threads(*, read: float = math.inf, torch: float = math.inf) -> Iterator[None]:
+    """A context for trainings that share cores, a quota or a slot with other trainings, as those of a search do."""
+    before = _most_threads.copy()
+    _most_threads.update(read=min(before["read"], read), torch=min(before["torch"], torch))
     try:
         yield
     finally:
-        _most_read_threads = before
-
-
-@contextmanager
-def limit_torch_threads(most: float) -> Iterator[None]:
-    """A context for trainings that share a quota or a slot with other trainings, as those of a search do."""
-    global _most_torch_threads
-    before = _most_torch_threads
-    _most_torch_threads = min(before, most)
-    try:
-        yield
-    finally:
-        _most_torch_threads = before
+        _most_threads.update(before)
 
 
 def unpin_thread() -> None:
@@ -265,7 +250,7 @@ def set_threads(rank: int, places: Sequence[Placement], masters: Collection[int]
     limits = ThreadLimits.of_this_process()
     if not limits.requested:
         torch.set_num_threads(threads_per_rank(rank, places, masters, count_hyperthreads(cores)))
-    _lower_threads(min(limits.share(rank, places, masters), _most_torch_threads))
+    _lower_threads(min(limits.share(rank, places, masters), _most_threads["torch"]))
     others = [place for other, place in enumerate(places) if other != rank and other not in masters]
     if _list_openmp_cores() and any(name == host and min(theirs) == min(cores) for name, theirs in others):
         os.sched_setaffinity(0, cores)  # OpenMP has pinned the main threads of all these ranks to the same place

@@ -12,7 +12,7 @@ from nnlo.runtime import threads
 from nnlo.runtime.threads import (
     count_quota_cores,
     count_read_threads,
-    limit_read_threads,
+    limit_threads,
     set_threads,
     share_read_threads,
 )
@@ -49,7 +49,7 @@ def test_the_number_follows_the_ranks_and_any_limit_but_not_openmp(monkeypatch):
     monkeypatch.setenv("OMPI_COMM_WORLD_LOCAL_SIZE", "8")
     assert count_read_threads() == 2
     set_threads(1, [("a", ALL)] * 4, ())
-    with limit_read_threads(3):
+    with limit_threads(read=3):
         assert count_read_threads() == 3
     assert count_read_threads() == 4
 

@@ -7,7 +7,7 @@ import torch
 
 from nnlo.runtime import threads
 from nnlo.runtime.scoped import keep_torch_threads
-from nnlo.runtime.threads import count_quota_cores, limit_torch_threads, set_threads, set_threads_alone
+from nnlo.runtime.threads import count_quota_cores, limit_threads, set_threads, set_threads_alone
 
 CORES = list(range(16))
 SLOT = {"_CONDOR_SLOT": "slot1_1", "OMP_NUM_THREADS": "8", "OMP_THREAD_LIMIT": "8"}
@@ -114,6 +114,6 @@ def test_a_single_process_follows_mkl_only_outside_a_slot(prepare, slot, expecte
 
 def test_a_block_of_a_search_leaves_the_other_blocks_their_part_of_the_slot(prepare):
     prepare("max", SLOT)
-    with limit_torch_threads(2):
+    with limit_threads(torch=2):
         assert count_threads("aa") == [2, 2]
     assert count_threads("aa") == [4, 4]
