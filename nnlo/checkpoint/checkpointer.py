@@ -107,7 +107,7 @@ class Checkpointer:
         self._is_asked_for = False  # whether the end of training or a signal has asked for the next checkpoint
         self._is_only_for_best = False  # whether the checkpoint under way is dropped unless it is the best
         self._draft: CheckpointDraft | None = None
-        self._log = HistoryLog(RECORD_FILE, options.keep)
+        self._log = HistoryLog(options.keep)
         restored = self.context.restored.checkpoint if self.context.restored else None
         self._damaged = restored.skipped if restored else []
         self._constants = ConstantsFile(self.context.module, self.context.layout, restored) if self._store else None
@@ -118,8 +118,8 @@ class Checkpointer:
         self.best = math.nan
         self.last = next(reversed(self._store.list_names()), None) if self._store else None
         self._newest_samples: int | None = None
-        self._monitor = keep_best_monitor(self.job, self.context)
-        if self._monitor and self.context.restored:
+        self.monitor = keep_best_monitor(self.job, self.context)
+        if self.monitor and self.context.restored:
             # `review_old_scores` forgets this value if it is one of another metric.
             self.best = self.context.restored.record.best_score
 
@@ -147,13 +147,13 @@ class Checkpointer:
     def _note_epoch_end(self) -> None:
         """Note whether a new epoch may be the best. Until its validation has ended, any epoch may be."""
         closed = self.validation.sync_points.epochs_closed
-        if self._monitor and closed > self._compared_epochs:
+        if self.monitor and closed > self._compared_epochs:
             self._compared_epochs = closed
-            self._may_be_best |= self.validation.is_running or self._monitor.is_better(self._last_score(), self.best)
+            self._may_be_best |= self.validation.is_running or self.monitor.is_better(self._last_score(), self.best)
 
     def _last_score(self) -> float:
-        assert self._monitor is not None
-        score: float = self.history["epochs"][-1].get(self._monitor.name, math.nan)
+        assert self.monitor is not None
+        score: float = self.history["epochs"][-1].get(self.monitor.name, math.nan)
         return score
 
     @property
@@ -189,7 +189,7 @@ class Checkpointer:
         self._at_end = self._may_be_best
         self._is_last = over or preempting
         is_needed = self._is_periodic_due() or self._is_last or self._is_asked_for
-        self._is_only_for_best = self._monitor is not None and not is_needed
+        self._is_only_for_best = self.monitor is not None and not is_needed
         self._began = self.seconds()
         self._draft = self._store.create_draft()
         self._about = {
@@ -288,7 +288,7 @@ class Checkpointer:
         """Add the record, now that no validation is under way, and complete the checkpoint in the background."""
         if self._draft is None:
             return
-        best = self._monitor is not None and self._at_end and self._monitor.is_better(self._last_score(), self.best)
+        best = self.monitor is not None and self._at_end and self.monitor.is_better(self._last_score(), self.best)
         if best:
             self.best = self._last_score()
         elif self._is_only_for_best:
@@ -312,8 +312,8 @@ class Checkpointer:
             "stop": self.owner.stop_reason if stopping else None,
             "stopping": stopping,
             "best": self.best,
-            "keep_best": self._monitor and self._monitor.name,
-            "keep_best_mode": self._monitor and self._monitor.mode,
+            "keep_best": self.monitor and self.monitor.name,
+            "keep_best_mode": self.monitor and self.monitor.mode,
         }
 
     def _write(self, draft: CheckpointDraft, about: dict[str, Any], best: bool, seconds: float) -> None:

@@ -16,6 +16,7 @@ from nnlo.checkpoint.schedule_changes import (
     find_other_rate,
     find_other_settings,
     list_scheduled_keys,
+    name_setting,
     read_position,
 )
 from nnlo.errors import OptionsError
@@ -144,12 +145,12 @@ def find_changes(
 
 def spell_settings(groups: Sequence[Mapping[str, Any]]) -> dict[str, str]:
     """The numbers and switches in an optimizer's groups that no scheduler owns, as checkpoints store them."""
-    left_out = (*list_scheduled_keys(any("max_momentum" in group for group in groups)), *IMPLEMENTATION_KEYS)
+    left_out = (*list_scheduled_keys(groups), *IMPLEMENTATION_KEYS, "params", "param_names")
     return {
-        f"group{number}.{key}" if number else key: spell_value(value)
+        name_setting(number, key): spell_value(value)
         for number, group in enumerate(groups)
         for key, value in group.items()
-        if isinstance(value, int | float | tuple | list) and key not in (*left_out, "params", "param_names")
+        if isinstance(value, int | float | tuple | list) and key not in left_out
     }
 
 

@@ -19,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from nnlo.checkpoint.store import HISTORY_FILE, CheckpointDraft
+from nnlo.checkpoint.store import HISTORY_FILE, RECORD_FILE, CheckpointDraft
 from nnlo.storage.io.strict_json import to_json_value
 
 #: The lists of a history that grow with every epoch. Only runs with --log-every have steps.
@@ -32,10 +32,9 @@ _FileStamp = tuple[int, int, int] | None
 
 
 class HistoryLog:
-    """Adds the history of one run to its checkpoints, of which `keep` are kept. The file `record` has the rest."""
+    """Adds the history of one run to its checkpoints, of which `keep` are kept. The record has the rest."""
 
-    def __init__(self, record: str, keep: int) -> None:
-        self._record = record
+    def __init__(self, keep: int) -> None:
         self._recent: deque[tuple[CheckpointDraft, _FileStamp]] = deque(maxlen=min(keep, 2))
         self._lines = bytearray()
         self._digest = hashlib.sha256()
@@ -57,7 +56,7 @@ class HistoryLog:
             self._lines += lines
             self._digest.update(lines)
         linked_bytes = self._link_earlier(draft)
-        file_info = {"bytes": len(self._lines), "sha256": self._digest.hexdigest(), "part_of": self._record}
+        file_info = {"bytes": len(self._lines), "sha256": self._digest.hexdigest(), "part_of": RECORD_FILE}
         draft.append(HISTORY_FILE, bytes(self._lines[linked_bytes:]), file_info)
         self._recent.append((draft, _stamp(draft.folder / HISTORY_FILE)))
         rest = {name: [] if name in _GROWING_LISTS else value for name, value in history.items()}

@@ -10,7 +10,6 @@ from pathlib import Path
 from torch import nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from nnlo.checkpoint.checkpointer import keep_best_monitor
 from nnlo.checkpoint.fingerprint import has_other_validation
 from nnlo.checkpoint.restored import RestoredCheckpoint
 from nnlo.checkpoint.store import CheckpointStore, SavedCheckpoint
@@ -50,7 +49,7 @@ def review_old_scores(coordinator: Coordinator, context: RankContext, callbacks:
     restored = context.restored
     if restored is None:
         return
-    warn_of_fresh_starts(_review_keep_best(coordinator, context, restored))
+    warn_of_fresh_starts(_review_keep_best(coordinator, restored))
     warn_of_fresh_starts(_review_plateaus(coordinator, restored))
     if context.val_data is None or coordinator.job.config.is_trial:  # a search compares its data itself
         return
@@ -93,31 +92,30 @@ def _rescore_checkpoint(coordinator: Coordinator, context: RankContext) -> bool:
 
     Its score says nothing about the validation, since asynchronous updates may have followed the validated weights.
     """
-    monitor = keep_best_monitor(coordinator.job, context)
     for folder in _list_best_checkpoint(coordinator.job):
         with suppress_bad_file(folder):
             best = RestoredCheckpoint(SavedCheckpoint(folder))
             break
     else:
         return False
-    assert monitor is not None
     with preserve_state(context.module):
         best.fit_to_loss(context.module, context.layout)
     master = best.master
     weights = master.weights | ({} if master.average is None else {"vector": master.average})
     checkpointer = coordinator.checkpointer
+    assert checkpointer.monitor is not None
 
     def load(module: nn.Module) -> None:
         coordinator.validation.model.load_state_dict(weights)
 
     set_score = partial(setattr, checkpointer, "best")
-    _rescore(coordinator, BestWeights(monitor, checkpointer.best, master.epochs_closed, load, set_score))
+    _rescore(coordinator, BestWeights(checkpointer.monitor, checkpointer.best, master.epochs_closed, load, set_score))
     return True
 
 
-def _review_keep_best(coordinator: Coordinator, context: RankContext, restored: RestoredCheckpoint) -> list[FreshStart]:
+def _review_keep_best(coordinator: Coordinator, restored: RestoredCheckpoint) -> list[FreshStart]:
     """Reset --keep-best if it has another metric or direction."""
-    monitor = keep_best_monitor(coordinator.job, context)
+    monitor = coordinator.checkpointer.monitor
     if monitor is None or not restored.record.best_metric:
         return []
     rule = ScoreRule.of("--keep-best", monitor.name, monitor.mode, _list_best_checkpoint(coordinator.job))

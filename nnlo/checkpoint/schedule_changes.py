@@ -176,8 +176,14 @@ def find_other_settings(saved: Mapping[str, str], current: Mapping[str, str]) ->
     return [Change(format_params(saved, names), format_params(current, names))] if names else []
 
 
-def list_scheduled_keys(cycles_momentum: bool) -> list[str]:
-    """The keys of a parameter group that belong to torch's schedulers."""
+def name_setting(group: int, name: str) -> str:
+    """The key under which a checkpoint has a group's setting. The groups of all optimizers are numbered in a row."""
+    return f"group{group}.{name}" if group else name
+
+
+def list_scheduled_keys(groups: Sequence[Mapping[str, Any]], cycles_momentum: bool = False) -> list[str]:
+    """The keys that belong to torch's schedulers: also the momentum, if they cycle it or any of `groups` shows that."""
+    cycles_momentum = cycles_momentum or any("max_momentum" in group for group in groups)
     return ["lr", "initial_lr", *_GROUP_SETTINGS, *(("momentum", "betas") if cycles_momentum else ())]
 
 

@@ -24,11 +24,12 @@ from nnlo.checkpoint.schedule_changes import (
     find_other_rate,
     find_other_settings,
     list_scheduled_keys,
+    name_setting,
     read_position,
     refuse_finished,
 )
 from nnlo.errors import OptionsError, describe_error
-from nnlo.loop.objects import LoopObjects, name_setting
+from nnlo.loop.objects import LoopObjects
 from nnlo.optim.use import OptimizerUse
 from nnlo.storage.provenance import find_changed_params
 from nnlo.storage.serialize import Tree
@@ -89,8 +90,7 @@ class _Schedule:
         ]
 
     def _list_scheduled_keys(self) -> list[str]:
-        groups = (*self.optimizer.param_groups, *self._saved_groups)
-        return list_scheduled_keys(any("max_momentum" in group for group in groups))
+        return list_scheduled_keys([*self.optimizer.param_groups, *self._saved_groups])
 
     @property
     def setting_changes(self) -> list[Change]:
@@ -129,9 +129,8 @@ class _Schedule:
         """Let warnings and later checkpoints go by the objects as they were when the saved run began."""
         objects = self._objects
         objects.uses[self.optimizer] = first_use
-        keys = list_scheduled_keys(any("max_momentum" in group for group in self.optimizer.param_groups))
         saved = self._saved.initial_settings
-        for name in self._name_settings(keys):
+        for name in self._name_settings(list_scheduled_keys(self.optimizer.param_groups)):
             objects.initial_settings.pop(name, None)
             if name in saved:
                 objects.initial_settings[name] = saved[name]

@@ -107,7 +107,6 @@ class CheckpointDraft:
         self._attempt(lambda: self.folder.mkdir(parents=True))
 
     def open_file(self, name: str) -> None:
-
         def create() -> None:
             self._descriptor = os.open(self.folder / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
             self._written = _WrittenFile(self.folder / name)
@@ -413,11 +412,6 @@ class SavedCheckpoint:
     @property
     def provenance(self) -> dict[str, Any]:
         return dict(self.fingerprint.get("provenance", {}))
-
-    @property
-    def rescue(self) -> dict[str, Any] | None:
-        """The folder and the run of a checkpoint that was saved without `--checkpoint`; None for any other."""
-        return self.manifest.get("rescue")
 
     def verify(self) -> None:
         """Read all files. Raises DataError if one of them is damaged or missing."""

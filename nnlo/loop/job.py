@@ -63,8 +63,8 @@ def build_loop_manager(
         with user_code("checkpoint: state_dict() of a prepared object"):
             objects.note_schedulers()  # before a checkpoint is loaded into them, to tell whether the script has changed
     if options.get("checkpoint"):
-        state.values.begin_training()
-        # The result is dropped: a state that cannot be saved is to fail now, and not at the first checkpoint.
+        # The results are dropped: a state that cannot be saved is to fail now, and not at the first checkpoint.
+        state.values.as_tree()
         with user_code("checkpoint: state_dict() of a prepared object"):
             SerializedTree(split_shards(objects.state_dict(), {}))
     elif options.get("output") and not options.get("restore"):

@@ -20,6 +20,7 @@ from nnlo.checkpoint.schedule_changes import (
     compare_torch_settings,
     describe_settings,
     describe_start,
+    name_setting,
 )
 from nnlo.combinations import BEST_WEIGHTS, OTHER_GROUPS, OTHER_OBJECTS, PLAIN_TENSOR, refuse
 from nnlo.loop.distributed.models import DistributedModels
@@ -88,7 +89,11 @@ class LoopObjects:
         self.scheduler_starts: list[Tree | None] = []
         self._sharded_parameters: dict[nn.Module, list[nn.Parameter]] = {}  # a forward pass swaps those of the module
         self._optimizer_states: dict[Optimizer, OptimizerState] = {}
-        self._at_start: dict[str, list[Any]] = {}
+        self._has_begun = False
+        # What the script had prepared when the training began.
+        self.first_modules: list[nn.Module] = []  # without a trained parameter
+        self.first_optimizers: list[Optimizer] = []
+        self.first_others: list[Any] = []
         self._late: dict[str, dict[str, list[Any]]] = {}  # prepared during the training, by class and moment
         self._saved_late: dict[str, Tree] = {}
         self._late_changes: list[Change] = []
@@ -115,7 +120,8 @@ class LoopObjects:
         self.lazy_tensors.clear()
         self.uses.clear()
         self._optimizer_states.clear()
-        self._at_start = {kind: [] for kind in self._at_start}
+        for objects in self._list_first().values():
+            objects.clear()
         self._late.clear()
 
     @contextmanager
@@ -144,7 +150,7 @@ class LoopObjects:
         else:
             self.others.append(item)
             self.parts += [item, *getattr(item, "__dict__", {}).values()]
-        if self._at_start:
+        if self._has_begun:
             self._late.setdefault(_name_class(item), {}).setdefault(moment, []).append(item)
 
     def _note_settings(self, optimizer: Optimizer) -> None:
@@ -167,20 +173,9 @@ class LoopObjects:
         counts = [len(optimizer.param_groups) for optimizer in self.first_optimizers]
         return range(sum(counts[:number]), sum(counts[: number + 1]))
 
-    @property
-    def first_modules(self) -> list[nn.Module]:
-        """The modules without a trained parameter that the script had prepared when the training began."""
-        return self._at_start["modules"]
-
-    @property
-    def first_optimizers(self) -> list[Optimizer]:
-        """The optimizers that the script had prepared when the training began."""
-        return self._at_start.get("optimizers", [])
-
-    @property
-    def first_others(self) -> list[Any]:
-        """The objects other than models and optimizers that the script had prepared when the training began."""
-        return self._at_start["others"]
+    def _list_first(self) -> dict[str, list[Any]]:
+        """Return the objects that the script had prepared when the training began, by their keys in a checkpoint."""
+        return {"modules": self.first_modules, "optimizers": self.first_optimizers, "others": self.first_others}
 
     def note_schedulers(self) -> None:
         """Keep the schedulers as they are before the training, by which a resumed run tells what has changed."""
@@ -233,8 +228,10 @@ class LoopObjects:
     def begin_training(self) -> None:
         """Record which objects exist when training starts, and combine all trained parameters in `module`."""
         trained = self.list_trained()
-        untrained = [module for module in self.modules if id(module) not in map(id, trained)]  # metrics overload ==
-        self._at_start = {"modules": untrained, "optimizers": list(self.optimizers), "others": list(self.others)}
+        self._has_begun = True
+        self.first_modules = [one for one in self.modules if id(one) not in map(id, trained)]  # metrics overload ==
+        self.first_optimizers = list(self.optimizers)
+        self.first_others = list(self.others)
         known = set(nn.ModuleList(trained).parameters())
         loose = [parameter for parameter in dict.fromkeys(self.list_optimized()) if parameter not in known]
         if not all(isinstance(parameter, nn.Parameter) for parameter in loose):
@@ -303,7 +300,7 @@ class LoopObjects:
         """
         state: Tree = {"initial_settings": self.initial_settings, "schedulers": self.scheduler_starts}
         state["optimizer_uses"] = [self.uses[optimizer]._asdict() for optimizer in self.first_optimizers]
-        for kind, objects in self._at_start.items():
+        for kind, objects in self._list_first().items():
             state[kind] = [[_name_class(item), self._save(item)] for item in objects]
         state["meters"] = [[_name_class(item), self._save(item)] for item in self._list_meters()]
         state["late"] = {}
@@ -320,7 +317,7 @@ class LoopObjects:
         names = {parameter: name for name, parameter in self.module.named_parameters()}
         state["groups"] = [
             [[names.get(parameter) for parameter in group["params"]] for group in optimizer.param_groups]
-            for optimizer in self._at_start["optimizers"]
+            for optimizer in self.first_optimizers
         ]
         return state
 
@@ -337,9 +334,9 @@ class LoopObjects:
     def load_state_dict(self, state: Tree) -> None:
         """Load a result of `state_dict`. Raise OptionsError if it was saved for other prepared objects."""
         self.initial_settings = state["initial_settings"]
-        for optimizer, groups in zip(self._at_start["optimizers"], state["groups"], strict=False):
+        for optimizer, groups in zip(self.first_optimizers, state["groups"], strict=False):
             self._add_groups(optimizer, groups[len(optimizer.param_groups) :])
-        for kind, objects in self._at_start.items():
+        for kind, objects in self._list_first().items():
             before = [name for name, _ in state[kind]]
             names = list(map(_name_class, objects))
             if before != names:
@@ -440,11 +437,6 @@ class LoopObjects:
                 _load_module(item, saved)
             else:
                 load_object_state(item, saved)
-
-
-def name_setting(group: int, name: str) -> str:
-    """Return the key of a group's setting in `initial_settings`, where the groups of all optimizers are numbered."""
-    return f"group{group}.{name}" if group else name
 
 
 def _name_class(item: object) -> str:

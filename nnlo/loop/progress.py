@@ -200,8 +200,11 @@ class Progress:
         """Whether the script has training ahead. After its loop, other workers may rightly have long work to do."""
         if self._handover.stage is Stage.DONE:
             return False
-        policy = self.phase_policy or self.policy
-        return self._handover.stage is Stage.SETUP or self.is_in_loop_body or policy.is_interrupted
+        return self._handover.stage is Stage.SETUP or self.is_in_loop_body or self._latest_policy.is_interrupted
+
+    @property
+    def _latest_policy(self) -> EpochPolicy:
+        return self.phase_policy or self.policy
 
     @property
     def place(self) -> Place:
@@ -449,7 +452,7 @@ class Progress:
         self.comparison.end_epoch([answer.value for answer in answers])
         is_complete = are_alike and call == END_PHASE and finishes
         logs = state.logs.read() if any(answer.value["is_used"] for answer in answers) else None
-        is_remainder = (self.phase_policy or self.policy).counts_steps and calls.count(END_EPOCH) < len(calls)
+        is_remainder = self._latest_policy.counts_steps and calls.count(END_EPOCH) < len(calls)
         is_remainder |= is_exit  # which may come before the validation
         outdated = state.scores.end_epoch(state.logs, self.place)
         state.epoch += logs is not None
@@ -476,8 +479,7 @@ class Progress:
                 iterator.state = IteratorState.CLOSED
             elif is_cycled or (place is ExitPlace.NEXT_STEP and iterator in state.passes.current):
                 iterator.state = IteratorState.OPEN
-        policy = self.phase_policy or self.policy
-        can_resume = place is not ExitPlace.NEXT_STEP or not state.is_within_epoch or policy.can_resume
+        can_resume = place is not ExitPlace.NEXT_STEP or not state.is_within_epoch or self._latest_policy.can_resume
         is_sound = can_resume and self.restoring is None and self.comparison.are_weights_sound(descriptions)
         position = [int(place), is_sound, *(iterator.seeds.number for iterator in state.passes.current)]
         if self.rendezvous.is_lockstep:
@@ -525,8 +527,7 @@ class Progress:
         objects.load_late_objects()
         objects.end_restoring()
         if self.is_exiting and self._handover.is_training and self.state.has_checkpoints:
-            policy = self.phase_policy or self.policy
-            self._exit_place = ExitPlace.NEXT_EPOCH if self._handover.is_over else policy.find_exit_place()
+            self._exit_place = ExitPlace.NEXT_EPOCH if self._handover.is_over else self._latest_policy.find_exit_place()
         if self._handover.stage is not Stage.DONE:
             with ExitStack() as afterwards:
                 if self.trained_sums is not None and self.trained_sums != objects.sum_weights():

@@ -31,10 +31,6 @@ class ScriptValues:
         self._keys: set[KeyPath] = set()
         self._arrays: dict[tuple[str, KeyPath], weakref.ref[Any]] = {}
 
-    def begin_training(self) -> None:
-        """Raise OptionsError if a checkpoint cannot hold the initial entries."""
-        self._convert()
-
     def note(self, place: str) -> None:
         """Record the current keys and arrays at `place`, a resume point, to detect later removals and replacements."""
         for path, value in _walk(self.entries):
@@ -43,7 +39,8 @@ class ScriptValues:
             elif is_array(value):
                 self._arrays[place, path] = weakref.ref(value)
 
-    def _convert(self) -> Tree:
+    def as_tree(self) -> Tree:
+        """Return the entries without NumPy's types. Raise OptionsError if a checkpoint cannot hold them."""
         with user_code("run.state"):
             tree = map_leaves(self.entries, _is_numpy, _from_numpy)
             SerializedTree(tree)
@@ -58,7 +55,7 @@ class ScriptValues:
             "replaced": [key for key in self._arrays if key not in kept],
             "numpy": [path for path, value in present.items() if isinstance(value, np.ndarray)],
         }
-        return {"values": self._convert(), "value_notes": notes}
+        return {"values": self.as_tree(), "value_notes": notes}
 
     def load_state_dict(self, state: Tree) -> None:
         notes = state.get("value_notes", {"removed": [], "replaced": list(self._arrays), "numpy": []})

@@ -507,7 +507,7 @@ class TrainingController:
         kept_groups = []
         has_cycled = any(each.cycles_momentum for each in fit_schedule.list_saved_schedulers(state))
         for group, initial, saved in zip(groups, self.idle.initial, state["groups"] or [{}] * len(groups), strict=True):
-            scheduled = list_scheduled_keys(has_cycled or "max_momentum" in group)
+            scheduled = list_scheduled_keys([group], has_cycled)
             own = {name: to_plain_setting(group[name]) for name in initial}
             replayed = {name: value for name, value in own.items() if value != initial[name]}
             reset = {name: own[name] for name in scheduled if name in own and name in {"lr", *saved}}

@@ -29,7 +29,7 @@ from tests.support.resuming import network
 class Writer:
     def __init__(self, base, keep=2):
         self.store = CheckpointStore(base, keep)
-        self.log = HistoryLog(RECORD_FILE, keep)
+        self.log = HistoryLog(keep)
 
     def draft(self, content, is_last=False):
         draft = self.store.create_draft()
