@@ -61,13 +61,6 @@ _FIRST_SECONDS_PER_BYTE = 1e-8
 class Checkpointer:
     """Saves a checkpoint in three calls: `begin`, `collect` and `commit`.
 
-    Args:
-        transport: Runs the writing in the background.
-        context: Rank 0's model and data, and the checkpoint that the run resumes from.
-        validation: The validations, whose results belong to a checkpoint.
-        owner: The manager, with the callbacks, the output files and any request to stop.
-        seconds: Gives the training time.
-
     Attributes:
         is_enabled: Whether the job saves checkpoints, if only rescue checkpoints (see `rescue`).
         has_folder: Whether the user has named a folder for checkpoints.
@@ -81,9 +74,9 @@ class Checkpointer:
     job: JobPlan
     context: RankContext
     validation: ValidationScheduler
-    owner: Any
+    owner: Any  # the manager, with the callbacks, the output files and any request to stop
     history: History
-    seconds: Callable[[], float]
+    seconds: Callable[[], float]  # gives the training time
     newest: str | None = None
     fault: DataError | None = None
 

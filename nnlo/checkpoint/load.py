@@ -95,11 +95,7 @@ def _find_unused_rescue(files: OutputFiles, source: Path | None) -> RescueFolder
 
 
 def open_checkpoint_folder(folder: Path, source: Path | None, overwrite: bool) -> None:
-    """Create the checkpoint folder.
-
-    Raises:
-        OptionsError: If it holds checkpoints that this run does not resume from; `overwrite` deletes those instead.
-    """
+    """Create the folder. Raises OptionsError if it has other runs' checkpoints, unless `overwrite` deletes them."""
     store = CheckpointStore(folder)
     store.open()
     if store.list_names() and source not in (folder, *(folder / name for name in store.list_names())):
@@ -117,16 +113,10 @@ def load_checkpoint(
     state: RunState,
     callbacks: Sequence[Callback],
 ) -> RestoredCheckpoint | None:
-    """Read the checkpoint to resume from, on rank 0.
+    """On rank 0, read the checkpoint `source`, or the last one in that folder; None if `--restore auto` finds none.
 
-    Args:
-        source: The checkpoint, or the folder whose last one to read.
-        context: Rank 0's model and data.
-        overwrite: Whether the user allows it to replace the files of another run.
-        state: The manager. With `keeps_result`, it gets a finished training's history, and the model its weights.
-
-    Returns:
-        The checkpoint; None if `--restore auto` finds none.
+    `overwrite` allows replacing the files of another run. With `state.keeps_result`, `state` gets a finished
+    training's history, and the model its weights.
 
     Raises:
         DataError: If there is no checkpoint that can be read.

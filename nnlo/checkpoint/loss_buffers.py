@@ -30,9 +30,6 @@ class LossBufferFit:
     """Replaces the stored buffers of loss modules by those that the job's `layout` has.
 
     `saved` is what the checkpoint's fingerprint has under `LOSS_BUFFERS`.
-
-    Attributes:
-        missing: After `take_values`, the buffers that the job exchanges, and of which the checkpoint has no values.
     """
 
     def __init__(self, module: nn.Module, layout: Layout, saved: Mapping[str, Any]) -> None:
@@ -46,7 +43,7 @@ class LossBufferFit:
         self._starts = {section: sizes[section] - count_elements(self._own[section]) for section in _SECTIONS}
         self._values: dict[str, Tensor] = {}
         self._unsent: dict[str, Tensor] = {}
-        self.missing: list[str] = []
+        self.missing: list[str] = []  # after `take_values`: the job's exchanged buffers that the checkpoint lacks
 
     def take_values(self, weights: Mapping[str, Tensor], local: Tree) -> None:
         """Give the loss modules what rank 0's stored `weights` and the first worker's `local` state have of them."""

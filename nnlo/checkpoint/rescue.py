@@ -30,17 +30,11 @@ _FOLDER_NAME = re.compile(rf"(?P<stem>.+)_{_ENDING}\d*")
 
 @dataclass(frozen=True)
 class RescueFolder:
-    """Where a run saves its rescue checkpoint.
+    """Where a run saves its rescue checkpoint."""
 
-    Attributes:
-        path: The folder, which need not exist.
-        stem: How the output names of the run that has begun the folder begin. Reserving them reserves the folder.
-        is_unnamed: Whether that run had a time stamp for a name.
-    """
-
-    path: Path
-    stem: str
-    is_unnamed: bool
+    path: Path  # which need not exist
+    stem: str  # of the output names of the run that has begun the folder; reserving them reserves the folder
+    is_unnamed: bool  # whether that run had a time stamp for a name
 
     @classmethod
     def choose(cls, files: OutputFiles, source: Path | None, job: str, reservations: ExitStack) -> RescueFolder:

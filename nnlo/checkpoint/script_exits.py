@@ -150,14 +150,10 @@ class PassEnd:
     """The loop as it was when a pass ran out, so that the next job can repeat the rest of the epoch.
 
     The weights and the optimizers' tensors are too large to copy, so a checksum tells whether they are still the same.
-
-    Attributes:
-        entries: The entries of `LoopState.state_dict` that the script can change without a step.
-        restore_objects: Gives the schedulers, the rates and the other small objects their states of that time.
     """
 
-    entries: Tree
-    restore_objects: Callable[[], None]
+    entries: Tree  # the entries of `LoopState.state_dict` that the script can change without a step
+    restore_objects: Callable[[], None]  # gives schedulers, rates and other small objects their states of that time
     random: Tree  # the generators' states
     sums: list[list[float]]  # that checksum
 

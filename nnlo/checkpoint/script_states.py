@@ -52,16 +52,8 @@ class LoopCheckpoint(RestoredCheckpoint):
 class ScriptStates:
     """Reads the scripts' states from a checkpoint on rank 0. What a worker has not saved comes from the first.
 
-    Args:
-        workers: The number of workers that resume.
-        batches: The number of batches in a pass over the first loader; 0 if it is not known.
-        epoch_steps: How many of these batches, or slices of them, a worker gets.
-
-    Attributes:
-        for_roles: The rest of the checkpoint.
-
-    Raises:
-        OptionsError: If the checkpoint is not from a custom loop.
+    A pass over the first loader has `batches`, or 0 if that is not known. Each of the `workers` that resume gets
+    `epoch_steps` of these batches, or slices of them. Raises OptionsError if the checkpoint is not from a custom loop.
     """
 
     def __init__(self, restored: RestoredCheckpoint, workers: int, batches: int, epoch_steps: int) -> None:
@@ -88,7 +80,7 @@ class ScriptStates:
         if len(numbers) != workers and not job.get("split_batches") and epoch_steps and isinstance(job["batch"], int):
             self._step_ratio = epoch_steps / math.ceil(job["samples"] / (job["batch"] * len(numbers)))
         self._shard_index = index_shards(restored.checkpoint)
-        self.for_roles = LoopCheckpoint(restored, self._reader, {numbers[0]: self._first})
+        self.for_roles = LoopCheckpoint(restored, self._reader, {numbers[0]: self._first})  # the rest of the checkpoint
 
     def _warn_of_own_states(self, numbers: list[int]) -> None:
         first = _digest_own_states(self._first["computing"]["loop"])

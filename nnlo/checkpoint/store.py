@@ -80,25 +80,17 @@ _THREADS = 4
 class CheckpointDraft:
     """A checkpoint that is being written to a temporary folder in `base`, one file after another.
 
-    On a full disk, a write is repeated as long as `make_room` frees space. After any other error of the operating
-    system all further writes are ignored, and `finish` raises it.
-
-    Args:
-        make_room: Deletes an earlier checkpoint, and returns whether there was one to spare.
-
-    Attributes:
-        error: The message of that error, or None.
-        has_met_full_disk: Whether any step has found no room, even if it succeeded later.
-        final_folder: The folder of the complete checkpoint, or None.
+    On a full disk, a write is repeated as long as `make_room` returns that it has deleted an earlier checkpoint. After
+    any other error of the operating system all further writes are ignored, and `finish` raises it.
     """
 
     def __init__(self, base: Path, make_room: Callable[[], bool] = lambda: False) -> None:
         self._base = base
         self._make_room = make_room
         self.folder = base / f"{UNFINISHED_PREFIX}{uuid.uuid4().hex}"
-        self.error: str | None = None
-        self.has_met_full_disk = False
-        self.final_folder: Path | None = None
+        self.error: str | None = None  # the message of that error
+        self.has_met_full_disk = False  # whether any step has found no room, even if it succeeded later
+        self.final_folder: Path | None = None  # once the checkpoint is complete
         self._files: dict[str, dict[str, Any]] = {}
         self._descriptor: int | None = None  # of the open file
         self._written = _WrittenFile(self.folder)

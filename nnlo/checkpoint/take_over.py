@@ -165,13 +165,7 @@ def _read_constants(source: Path, names: Collection[str]) -> dict[str, torch.Ten
 async def _align_generators(
     transport: Transport, job: JobPlan, earlier: Mapping[str, Any] | None, cleanup: ExitStack
 ) -> str | None:
-    """Give the DataLoader's `generator` one state on all ranks, if the order follows it; return that state.
-
-    Args:
-        transport: All ranks of the job. Their generators get the state of rank 0's.
-        earlier: The stored settings of the run to resume, if any. Its initial generator state takes precedence.
-        cleanup: Rewinds the generator after a trial, so that a search does not depend on the order of its trials.
-    """
+    """Give the DataLoader's `generator` one state on all ranks, if the order follows it; return that state."""
     if job.kind.is_loop:
         return None
     source = find_batch_source(job.data)
@@ -183,7 +177,7 @@ async def _align_generators(
     generator = None if loader is None else find_sampler_generator(loader)
     if generator is None or not job.splits_batches:
         return None
-    if job.config.is_trial:
+    if job.config.is_trial:  # so that a search does not depend on the order of its trials
         cleanup.callback(generator.set_state, generator.get_state())
     return await _broadcast_state(transport, generator, earlier)
 
@@ -198,17 +192,11 @@ async def _broadcast_state(transport: Transport, generator: torch.Generator, ear
 
 
 class StoredOrder(NamedTuple):
-    """What a checkpoint or a record says of its order.
+    """What a checkpoint or a record says of its order."""
 
-    Attributes:
-        name: None for blocks of consecutive samples.
-        choice: None without a shuffle buffer, and up to version 0.9.0, which stored only the name.
-        grain: The batches to assign at once, if the stored number replaces this run's own.
-    """
-
-    name: str | None
-    choice: OrderChoice | None = None
-    grain: int | None = None
+    name: str | None  # None for blocks of consecutive samples
+    choice: OrderChoice | None = None  # None without a shuffle buffer, and up to 0.9.0, which stored only the name
+    grain: int | None = None  # the batches to assign at once, if the stored number replaces this run's own
 
     @classmethod
     def parse(cls, entries: Mapping[str, Any], job: JobPlan) -> StoredOrder:
@@ -248,8 +236,7 @@ def read_stored_fingerprint(job: JobPlan, context: RankContext) -> dict[str, Any
 def read_order_entries(job: JobPlan, context: RankContext) -> dict[str, Any] | None:
     """On rank 0, what the checkpoint or the replayed record has about its order; None for a new run.
 
-    Raises:
-        DataError: If the record cannot be read, or the settings are damaged.
+    Raises DataError if the record cannot be read, or the settings are damaged.
     """
     stored = read_stored_fingerprint(job, context)
     if stored is None:

@@ -55,14 +55,11 @@ class RoleDriver:
     Every rank creates a driver. The constructor returns once all ranks have their devices.
 
     Attributes:
-        handover: The state that the script and its paused worker share.
         device: The device of this rank's worker; the CPU on a server.
         group: The communicator of all workers; None on a parameter server.
-        servers: The link between the first worker's script and those of the servers.
         stream: The number of this worker's random stream.
         is_open: Whether the worker and coordinator coroutines are still alive, so that they can be resumed.
         is_running: Whether a role's coroutine is executing, so that the caller is nnlo or a callback, not the script.
-        resumes: The number of calls of `resume` so far.
         roles: The custom loop's replacements for parts of the roles; set when training starts.
         last_checks: Checks that run just before `at_end`, while the history still accepts warnings.
         at_end: Clean-ups that run when training ends, also by an error.
@@ -94,7 +91,7 @@ class RoleDriver:
         self.device = torch.device("cpu")
         self.group: WorkerGroup | None = None
         self.stream = 0
-        self.resumes = 0
+        self.resumes = 0  # the calls of `resume` so far
         self.has_remote_server = not self._world.hosts_coordinator
         self.history: History | None = None
         self.files: OutputFiles | None = None

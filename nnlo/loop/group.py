@@ -27,27 +27,17 @@ GATHER = "gathers tensors"
 
 
 class Answer(NamedTuple):
-    """One worker's contribution to a collective call.
-
-    Attributes:
-        call: What its script is doing, in words. Workers compare this to detect mismatched calls.
-        loader: The `name_loader` of the loader of its current batch; 0 without a batch.
-        samples: The size of that batch: 0 for a padding (dummy) batch, and 1 without a batch.
-        is_resumable: Whether its script could resume from a checkpoint that is saved now.
-        has_read: Whether it has read its shard of a loader to the end since the last call, without training on it.
-        logs: What it has logged after the training.
-        exit_code: The code with which its script is exiting, if any.
-    """
+    """One worker's contribution to a collective call."""
 
     peer: int
-    call: str
+    call: str  # what its script is doing, in words; workers compare this to detect mismatched calls
     value: Tree
-    loader: int
-    samples: int
-    is_resumable: bool
-    has_read: bool
-    logs: Totals
-    exit_code: int = 0
+    loader: int  # the `name_loader` of the loader of its current batch; 0 without a batch
+    samples: int  # the size of that batch: 0 for a padding (dummy) batch, and 1 without a batch
+    is_resumable: bool  # whether its script could resume from a checkpoint that is saved now
+    has_read: bool  # whether it has read its shard of a loader to the end since the last call, without training on it
+    logs: Totals  # what it has logged after the training
+    exit_code: int = 0  # the code with which its script is exiting, if any
 
     def encode(self) -> bytes:
         return serialize(list(self))
@@ -58,19 +48,14 @@ class Answer(NamedTuple):
 
 
 class WorkerGroup:
-    """Collectives among the workers while none is training. They continue without workers that are lost.
-
-    Attributes:
-        peers: The workers that took part in the last call.
-        expects_forward: Whether all workers have prepared a DDP or FSDP model.
-    """
+    """Collectives among the workers while none is training. They continue without workers that are lost."""
 
     def __init__(self, transport: Transport, distributed: DistributedModels) -> None:
         assert isinstance(transport, CollectiveTransport)
         self.transport = transport
         self._distributed = distributed
-        self.peers = list(transport.peers)
-        self.expects_forward = False
+        self.peers = list(transport.peers)  # the workers that took part in the last call
+        self.expects_forward = False  # whether all workers have prepared a DDP or FSDP model
         self._is_first = transport.rank == 0
         others = self.peers[1:] if self._is_first else self.peers[:1]
         self._notices = [transport.channel(peer, tags.WAITING_STEP, HEADER_BYTES) for peer in others]

@@ -40,69 +40,46 @@ class CheckpointStatus(IntEnum):
 
 @dataclass(slots=True)
 class MicroStep:
-    """The record of the script's work on one batch: its backward passes, and any optimizer steps.
+    """The record of the script's work on one batch: its backward passes, and any optimizer steps."""
 
-    Attributes:
-        samples: The size of the batch; 0 for a padding (dummy) batch.
-        weight: The weight of its gradient in means over the workers.
-        loss: The sum of the losses that were differentiated; None if the script has skipped the batch.
-        steps: The optimizer of each `step()` call.
-        total_weight: In `allreduce` on several workers, the sum of their `weight`.
-    """
-
-    samples: int
-    weight: float = 0.0
+    samples: int  # the size of the batch; 0 for a padding (dummy) batch
+    weight: float = 0.0  # the weight of its gradient in means over the workers
+    #: The sum of the losses that were differentiated; None if the script has skipped the batch.
     loss: Tensor | None = None
-    steps: list[Any] = field(default_factory=list)
-    total_weight: float = 0.0
+    steps: list[Any] = field(default_factory=list)  # the optimizer of each `step()` call
+    total_weight: float = 0.0  # in `allreduce` on several workers, the sum of their `weight`
 
 
 @dataclass
 class Report:
-    """What a script tells rank 0 when it leaves a sync point, where all workers have paused their training.
+    """What a script tells rank 0 when it leaves a sync point, where all workers have paused their training."""
 
-    Attributes:
-        is_resumable: Whether all scripts could resume from a checkpoint that is saved now.
-        logs: What this worker has logged in the epoch that ends here; None if none ends.
-        is_complete: Whether the training has run all epochs or steps that were asked for.
-        is_remainder: Whether the epoch is what `Run.steps` has left after its last validation.
-        saves: Whether a checkpoint is due whatever its interval.
-        exit_code: The code with which a script is exiting, if any.
-        unseen_outcome: If a script exits with a code that nnlo has not seen: "stopped" if it has left its loop early,
-            and "done" if nnlo cannot tell. Otherwise empty.
-        outdated_scores: The epoch's `val_` metrics after whose last log this worker has trained on.
-    """
-
-    is_resumable: bool = False
+    is_resumable: bool = False  # whether all scripts could resume from a checkpoint that is saved now
+    #: What this worker has logged in the epoch that ends here; None if none ends.
     logs: dict[str, list[float]] | None = None
     stops: bool = False
-    is_complete: bool = False
-    is_remainder: bool = False
-    saves: bool = False
-    exit_code: int = 0
+    is_complete: bool = False  # whether the training has run all epochs or steps that were asked for
+    is_remainder: bool = False  # whether the epoch is what `Run.steps` has left after its last validation
+    saves: bool = False  # whether a checkpoint is due whatever its interval
+    exit_code: int = 0  # the code with which a script is exiting, if any
+    #: If a script exits with an unseen code: "stopped" if it has left its loop early, and "done" if nnlo cannot tell.
     unseen_outcome: str = ""
+    #: The epoch's `val_` metrics after whose last log this worker has trained on.
     outdated_scores: list[str] = field(default_factory=list)
 
 
 @dataclass(eq=False)
 class Handover:
-    """The state that the script and its worker's coroutine share, as they take turns on one thread.
-
-    Attributes:
-        micro_step: The work on the current batch, which the role takes when it is resumed. With None, the role idles.
-        has_stepped: Whether the script has applied gradients since rank 0 was last told, in `allreduce`.
-        report: The report for rank 0, which the role takes when it is resumed at a sync point.
-        is_over: Whether the option `rounds` has ended the training, so that only the end of the epoch is left.
-        answer: The result of the last request.
-    """
+    """The state that the script and its worker's coroutine share, as they take turns on one thread."""
 
     stage: Stage = Stage.SETUP
-    micro_step: MicroStep | None = None
-    has_stepped: bool = False
-    report: Report = field(default_factory=Report)
+    micro_step: MicroStep | None = None  # the current batch's work, which the resumed role takes; with None, it idles
+    has_stepped: bool = False  # whether the script has applied gradients since rank 0 was last told, in `allreduce`
+    report: Report = field(default_factory=Report)  # for rank 0; the role takes it when resumed at a sync point
     checkpoint: CheckpointStatus = CheckpointStatus.NONE
+    #: Whether the option `rounds` has ended the training, so that only the end of the epoch is left.
     is_over: bool = False
-    answer: Any = None
+    answer: Any = None  # the result of the last request
 
     @property
     def is_training(self) -> bool:

@@ -143,7 +143,6 @@ class Fetcher:
     A fetch also tells the worker role that the script is done with the previous training batch.
 
     Attributes:
-        status: What `nnlo.evaluate` and `nnlo.predict` know of the run.
         first: The first loader that is prepared to train on.
         splitter: Cuts each global batch into the workers' slices, with `split_batches`; else None.
         gathered_lists: What is known of the lists that the script gathers, which may be those of its batches.

@@ -146,7 +146,6 @@ class Progress:
         restoring: After a resume, closing this stack loads the checkpoint again; see `reload`.
         trained_sums: A checksum of the weights when the script left its loop; None while it trains.
         final_buffers: Restores the final buffers, if the script runs further batches after the training has ended.
-        has_prepared: Whether the script has called `Run.prepare`.
         is_finished: Whether the script has ended the training.
         is_in_loop_body: Whether the script is in the body of `Run.epochs` or `Run.steps`, or has left it by an exit.
     """

@@ -48,24 +48,17 @@ _ADVICE = {
 
 @dataclass(eq=False)
 class Rendezvous:
-    """Runs the scripts' collective calls, and checks that all workers make the same call.
-
-    Attributes:
-        is_lockstep: Whether all workers make the same calls, as in `allreduce`.
-        step: Within `Run.steps`, the current step; else None.
-        late_logs: The means of what all workers have logged after the training, as of the last call.
-        exit_code: The code with which the script is exiting, if any.
-        may_exit_alone: Whether other scripts may be going on, although this one is exiting.
-    """
+    """Runs the scripts' collective calls, and checks that all workers make the same call."""
 
     driver: RoleDriver
     state: LoopState
     warnings: BatchWarnings
-    is_lockstep: bool
-    step: int | None = None
+    is_lockstep: bool  # whether all workers make the same calls, as in `allreduce`
+    step: int | None = None  # within `Run.steps`, the current step; else None
+    #: The means of what all workers have logged after the training, as of the last call.
     late_logs: dict[str, float] = field(default_factory=dict)
-    exit_code: int = 0
-    may_exit_alone: bool = False
+    exit_code: int = 0  # the code with which the script is exiting, if any
+    may_exit_alone: bool = False  # whether other scripts may be going on, although this one is exiting
 
     @property
     def has_drawn_part(self) -> bool:

@@ -30,61 +30,36 @@ class Gradients(Enum):
 
 @dataclass(eq=False)
 class LoopState:
-    """The state of a custom loop on one worker.
-
-    Attributes:
-        values: See `Run.state`.
-        contents: A fingerprint of the first loader's dataset when the run began.
-        logs: The values of `Run.log` in this epoch.
-        scores: Where the script has validated in this epoch, and with which weights.
-        recent_logs: With `log_every`, the values logged for training batches since the last update.
-        step: See `Run.step`.
-        has_stepped: Whether there has been a step that `step` does not count yet.
-        phase: The number of the current phase, from 0: a call of `Run.epochs` or `Run.steps`, or training outside them.
-        first_epoch: The epoch at which the phase has begun.
-        first_step: The step at which the phase has begun.
-        start: The `start` that the phase has given `Run.epochs`.
-        backward_passes: The backward passes since the first `Run.split`.
-        is_within_epoch: Whether the script has trained in this epoch.
-        epoch_random: The RNG state at the start of this epoch of `Run.epochs`, so that a resume repeats its draws.
-        gradients: What the backward passes since the last step have left.
-        has_gathered: Whether backward passes may lead through a gather or a synchronised BatchNorm layer.
-        norm_names: The numbers and names of those layers.
-        loss_weight: Within such a backward pass of `Run.backward`, the weight of its loss; else None.
-        trains_in_eval_mode: Whether the last such pass has found no model in training mode.
-        has_gathered_outputs: Whether a gather has joined rows with gradients since the last loss.
-        has_late_logs: Whether values were logged after the training, which the workers have yet to average.
-        earlier_entries: Replace those of `state_dict`, while an exit saves an earlier state.
-    """
+    """The state of a custom loop on one worker."""
 
     has_checkpoints: bool
     objects: LoopObjects = field(default_factory=LoopObjects)
     iterators: Iterators = field(default_factory=Iterators)
     passes: EpochPasses = field(default_factory=EpochPasses)
-    values: ScriptValues = field(default_factory=ScriptValues)
+    values: ScriptValues = field(default_factory=ScriptValues)  # see `Run.state`
     generators: Generators = field(default_factory=Generators)
-    contents: Contents = field(default_factory=dict)
-    logs: Means = field(default_factory=Means)
-    scores: Scores = field(default_factory=Scores)
-    recent_logs: Means = field(default_factory=Means)
+    contents: Contents = field(default_factory=dict)  # a fingerprint of the first loader's dataset when the run began
+    logs: Means = field(default_factory=Means)  # the values of `Run.log` in this epoch
+    scores: Scores = field(default_factory=Scores)  # where the script has validated in this epoch, with which weights
+    recent_logs: Means = field(default_factory=Means)  # with `log_every`, the training logs since the last update
     epoch: int = 0
-    step: int = 0
-    has_stepped: bool = False
-    phase: int = 0
-    first_epoch: int = 0
-    first_step: int = 0
-    start: int = 0
-    backward_passes: int = 0
-    is_within_epoch: bool = False
-    epoch_random: Tree = None
+    step: int = 0  # see `Run.step`
+    has_stepped: bool = False  # whether there has been a step that `step` does not count yet
+    phase: int = 0  # the current call of `Run.epochs` or `Run.steps`, or training outside them, from 0
+    first_epoch: int = 0  # at which the phase has begun
+    first_step: int = 0  # at which the phase has begun
+    start: int = 0  # the `start` that the phase has given `Run.epochs`
+    backward_passes: int = 0  # since the first `Run.split`
+    is_within_epoch: bool = False  # whether the script has trained in this epoch
+    epoch_random: Tree = None  # the RNG state when this epoch of `Run.epochs` began, so that a resume repeats its draws
     gradients: Gradients = Gradients.CLEAN
-    has_gathered: bool = False
-    has_gathered_outputs: bool = False
-    norm_names: NormNames = field(default_factory=NormNames)
-    loss_weight: float | None = None
-    trains_in_eval_mode: bool = False
-    has_late_logs: bool = False
-    earlier_entries: Tree = field(default_factory=dict)
+    has_gathered: bool = False  # whether backward passes may lead through a gather or a synchronised BatchNorm layer
+    norm_names: NormNames = field(default_factory=NormNames)  # the numbers and names of such layers
+    loss_weight: float | None = None  # within such a backward pass of `Run.backward`, the weight of its loss
+    trains_in_eval_mode: bool = False  # whether the last such pass has found no model in training mode
+    has_gathered_outputs: bool = False  # whether a gather has joined rows with gradients since the last loss
+    has_late_logs: bool = False  # whether values were logged after the training, which the workers have yet to average
+    earlier_entries: Tree = field(default_factory=dict)  # override `state_dict` while an exit saves an earlier state
     _split_evaluation: tuple[object, ...] | None = None  # the `_moment` of the last `Run.split` without gradients
 
     @property

@@ -51,9 +51,6 @@ class Reservation:
         advice: What they advise besides ending the other job.
         has_heartbeat: False within a folder that the job has reserved already, whose heartbeat keeps other jobs out.
 
-    Attributes:
-        progress: Gives further fields of the file, which tell how far the job has come.
-
     Raises:
         OptionsError: If another job has it.
         OSError: If the file cannot be written.
@@ -63,7 +60,7 @@ class Reservation:
         self._path = path
         self._subject = subject
         self._holder = {"job": job, "host": socket.gethostname(), "pid": os.getpid()}
-        self.progress: Callable[[], dict[str, Any]] = dict
+        self.progress: Callable[[], dict[str, Any]] = dict  # further fields of the file, on how far the job has come
         self._released = threading.Event()
         self._has_broken_lock = False
         if _is_earlier_attempt(_read_record(path).get("job", ""), job):

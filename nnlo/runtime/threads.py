@@ -119,17 +119,11 @@ def _read_count(variable: str) -> int:
 
 @dataclass(frozen=True)
 class ThreadLimits:
-    """What decides the number of torch's threads, besides the cores that a rank may use.
+    """What decides the number of torch's threads, besides the cores that a rank may use."""
 
-    Attributes:
-        requested: OMP_NUM_THREADS; 0 if it is not set.
-        quota: The cgroup's quota in cores, which the ranks of a host share.
-        slot: The cores of HTCondor's slot, which the ranks of a host share.
-    """
-
-    requested: int
-    quota: float
-    slot: float
+    requested: int  # OMP_NUM_THREADS; 0 if it is not set
+    quota: float  # the cgroup's quota in cores, which the ranks of a host share
+    slot: float  # the cores of HTCondor's slot, which the ranks of a host share
 
     @classmethod
     def of_this_process(cls) -> ThreadLimits:

@@ -24,19 +24,12 @@ _collected: list[TrialNotes] = []
 
 @dataclass(frozen=True)
 class TrialScope:
-    """A context for the call of a trial's function.
+    """A context for the call of a trial's function."""
 
-    Attributes:
-        comm: The ranks of the block; None for this process alone.
-        device: The device that the search has given this rank.
-        folder: The folder for the trial's files, as a resolved path.
-        shares_gpu: Whether the search has given the same GPU to another rank too.
-    """
-
-    comm: Any
-    device: str
-    folder: Path
-    shares_gpu: bool = False
+    comm: Any  # the ranks of the block; None for this process alone
+    device: str  # the device that the search has given this rank
+    folder: Path  # the folder for the trial's files, as a resolved path
+    shares_gpu: bool = False  # whether the search has given the same GPU to another rank too
 
     #: The scope that this process is in.
     current: ClassVar[TrialScope | None] = None

@@ -71,12 +71,10 @@ class Watchdog:
 
     Attributes:
         seconds: The time limit of a training batch.
-        name: The rank in words, for the message.
         work: What `watched` is timing.
         ends_job: Whether the job cannot go on without this rank.
         advice: A possible cause of a stall in this job, with its fix; empty if none is known.
         on_check: Called at each check with the activity and the seconds of all work under way, except training batches.
-        on_restart: Called by `restart_timers`.
         is_device_waiting: Tells whether this rank's GPU waits for other workers, and so holds its batch up.
         is_deadlocked: Tells whether this rank has waited for the given seconds, while another one waits for it in a
             collective of the script's.
@@ -96,7 +94,7 @@ class Watchdog:
         self._interrupted_at = -math.inf
         self.seconds = seconds
         self._other_seconds = max(seconds, MIN_SECONDS)
-        self.name = name
+        self.name = name  # the rank in words
         self.ends_job = True
         self.advice = ""
         self.on_check: Callable[[str, float], None] | None = None

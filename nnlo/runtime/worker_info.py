@@ -57,15 +57,12 @@ class WorkerContext:
     """A context in which `get_worker_info()` on this thread returns `source(*arguments)`.
 
     It is entered for every batch and few programs ask, so `source` is called only if one does.
-
-    Attributes:
-        was_asked: Whether `get_worker_info()` has been called in it.
     """
 
     def __init__(self, source: Callable[..., WorkerInfo | None], *arguments: int) -> None:
         self._source = source
         self._arguments = arguments
-        self.was_asked = False
+        self.was_asked = False  # whether `get_worker_info()` has been called in it
 
     def _answer(self) -> WorkerInfo | None:
         self.was_asked = True
