@@ -45,15 +45,13 @@ from nnlo.data.hdf5.selection import (
     LABELS_FLAG,
     OTHER_LAYOUTS,
     WEIGHTS_FLAG,
+    ArrayFinder,
     ArraySelection,
     ArraySpec,
     DatasetName,
     MissingDatasetError,
-    describe_contents,
     describe_layout,
     rename_datasets,
-    select_arrays,
-    select_sizes,
 )
 from nnlo.data.hdf5.sources import StoredCells, list_places
 from nnlo.data.schema import FileLayout, Schema
@@ -323,7 +321,7 @@ class H5Data(Data):
             layout = describe_layout(handle, selections, self.reads_stored_rows)
             layout = replace(layout, chunk_rows=_find_largest(selections).chunk_rows)
             if len(selections) == 1:
-                contents = describe_contents(file, handle, self.__labels_spec)
+                contents = ArrayFinder(file, handle, samples_last=False).describe_contents(self.__labels_spec)
                 layout.missing_labels.extend([self.labels_name, contents, self.__labels_spec.name_flag])
             return replace(layout, input_keys=list(list_input_keys(self))) if self.whole_files else layout
 
@@ -356,10 +354,8 @@ class H5Data(Data):
     def read_sizes(self, file: str, name: str) -> Arrays:
         """The values of the dataset or column that --sample-sizes names, for all samples of a file."""
         with self.__open_files.use(file, self.schema) as handle:
-            samples_last = self.sample_axis == "last"
-            sizes = select_sizes(
-                file, handle, name, self.__features_spec, self.__labels_spec, samples_last, self.__read_threads
-            )
+            finder = ArrayFinder(file, handle, self.sample_axis == "last", self.__read_threads)
+            sizes = finder.select_sizes(name, self.__features_spec, self.__labels_spec)
             return read_arrays(sizes.arrays, [(0, sys.maxsize)])[0]
 
     def read_rows(self, file: str, start: int, stop: int | None) -> tuple[Arrays, Arrays]:
@@ -457,9 +453,8 @@ class H5Data(Data):
             may_lack_labels = self.__labels_spec.is_default and not (self.needs_labels or self.__weights_specs)
             if may_lack_labels and self.labels_name not in handle:
                 specs = [self.__features_spec]
-            samples_last = self.sample_axis == "last"
-            selections = select_arrays(file, handle, specs, samples_last, self.ignore_label, self.__read_threads)
-            self.__open_files.keep_selections(file, handle, selections)
+            finder = ArrayFinder(file, handle, self.sample_axis == "last", self.__read_threads)
+            self.__open_files.keep_selections(file, handle, finder.select_arrays(specs, self.ignore_label))
         return self.__open_files.selections[file]
 
     def swap_handles(self, other: H5Data) -> None:

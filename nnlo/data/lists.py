@@ -109,16 +109,12 @@ def _has_signature(name: str) -> bool:
     return False
 
 
-def find_hdf5_files(folder: str | Path) -> list[str]:
-    """Return the HDF5 files directly in a folder, sorted, without hidden ones.
+def iterate_hdf5_files(folder: str | Path) -> Iterator[str]:
+    """Yield the HDF5 files directly in a folder, sorted, without hidden ones.
 
     A file named .h5 or .hdf5 counts even if it is damaged, so that it is reported and not left out. So do netCDF3
     files if there are no others; otherwise they are left out with a warning.
     """
-    return list(_iterate_folder(folder))
-
-
-def _iterate_folder(folder: str | Path) -> Iterator[str]:
     has_hdf5 = False
     netcdf3 = []
     for name in _list_folder(folder):
@@ -154,7 +150,7 @@ def _find_files(name: str) -> Iterator[str]:
     matches = _match(name, Path())
     if not matches:
         raise OptionsError(f"no file matches {name!r}: {_FIX}")
-    files = (file for match in matches for file in (_iterate_folder(match) if os.path.isdir(match) else [match]))
+    files = (file for match in matches for file in (iterate_hdf5_files(match) if os.path.isdir(match) else [match]))
     return _require_any(files, f"no HDF5 file in {name!r}: for files in subfolders, give '{Path(name)}/**/*.h5'")
 
 

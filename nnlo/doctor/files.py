@@ -27,10 +27,10 @@ LOCKED_ERRNOS = (errno.EAGAIN, errno.EACCES, errno.EWOULDBLOCK)
 
 def find_data_files(data: Path) -> list[str]:
     """The HDF5 files that --data names; none for its default, the current folder. Raises DataError."""
-    from nnlo.data.lists import find_hdf5_files, read_list
+    from nnlo.data.lists import iterate_hdf5_files, read_list
 
     if os.path.isdir(data):
-        return [] if data == Path() else find_hdf5_files(data)
+        return [] if data == Path() else list(iterate_hdf5_files(data))
     return [str(data)] if os.path.isfile(data) and data.suffix in (".h5", ".hdf5") else read_list(data, "--data")
 
 

@@ -35,7 +35,7 @@ from nnlo.data.datasets.keys import SampleKeys
 from nnlo.data.datasets.wrappers import DatasetData, IterableData
 from nnlo.data.hdf5.arrays import read_arrays
 from nnlo.data.hdf5.files import describe_error, open_file
-from nnlo.data.hdf5.selection import ArraySelection, ArraySpec, describe_layout, select_arrays
+from nnlo.data.hdf5.selection import ArrayFinder, ArraySelection, ArraySpec, describe_layout
 from nnlo.data.loader import Batch, cast_numpy_floats, copy_to_tensor
 from nnlo.data.sources import find_names, open_data, reorder_columns
 from nnlo.data.stamps import FileStamps
@@ -104,7 +104,7 @@ class FileInputs:
             retry_io(self.file, self._inspect)
 
     def _select(self, handle: h5py.File) -> ArraySelection:
-        return select_arrays(self.file, handle, [self._spec], self._samples_last, None, self._read_threads)[0]
+        return ArrayFinder(self.file, handle, self._samples_last, self._read_threads).select_arrays([self._spec])[0]
 
     def _open(self) -> ArraySelection:
         """Open the file unless it is open. For a virtual dataset, that takes time for each of its sources."""

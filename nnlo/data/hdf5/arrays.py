@@ -121,7 +121,7 @@ class StoredArray:
             return self.dtype
         dtype: np.dtype[Any] = self.packing.unpack(np.empty(0, self.dtype)).dtype
         if dtype.kind != "f" and (self.packing.missing or self.packing.valid):
-            for piece in self._split([(0, self.shape[0])]):
+            for piece in _cut_spans([(0, self.shape[0])], self.piece_rows):
                 if read_arrays([self], [piece])[0].dtype.kind == "f":
                     return np.dtype(np.float64)
         return dtype
@@ -176,11 +176,9 @@ class StoredArray:
             return 1
         return max(1, CACHED_CHUNK // max(1, self.row_bytes))
 
-    def _split(self, spans: Sequence[Span]) -> Iterator[Span]:
-        """The spans, cut at boundaries of chunks into pieces of about TABLE_BYTES."""
-        return _cut_spans(spans, self._count_piece_rows())
-
-    def _count_piece_rows(self) -> int:
+    @property
+    def piece_rows(self) -> int:
+        """The rows of so many whole chunks that they take about TABLE_BYTES."""
         return max(1, TABLE_BYTES // max(1, self.row_bytes * self.chunk_rows)) * self.chunk_rows
 
 
@@ -223,7 +221,7 @@ def _read_dataset(arrays: Sequence[StoredArray], spans: Sequence[Span]) -> list[
         spans = [(0, len(wanted))]
     source = first.dataset
     if all(array.key is not None for array in arrays):
-        spans = list(first._split(spans))
+        spans = list(_cut_spans(spans, first.piece_rows))
         if source.dtype.hasobject:  # texts take long to convert
             source = source.fields(list(dict.fromkeys(array.key for array in arrays)))
     order = _axis_order(first.dataset, first.axis)
@@ -257,7 +255,7 @@ def _decode_dataset(decoder: ChunkDecoder, arrays: Sequence[StoredArray], spans:
     rows = sum(max(0, stop - start) for start, stop in spans)
     results = [np.empty((rows, *array.shape[1:]), array.dtype) for array in arrays]
     offset = 0
-    for group in _group_by_chunk(list(first._split(spans)), first._count_piece_rows()):
+    for group in _group_by_chunk(list(_cut_spans(spans, first.piece_rows)), first.piece_rows):
         slab = decoder.read(group)
         for array, result in zip(arrays, results, strict=True):
             result[offset : offset + len(slab)] = _pick_column(slab, array.key)

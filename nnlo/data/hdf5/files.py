@@ -122,32 +122,23 @@ def find_sources(dataset: h5py.Dataset) -> Iterator[tuple[VirtualMapping, str | 
 
 def find_source_file(dataset: h5py.Dataset, name: str) -> str | None:
     """The path at which HDF5 finds the file of a virtual dataset's source; None if there is no such file."""
-    return next(filter(is_file, _source_paths(dataset, name)), None)
+    own_file: str = dataset.file.filename
+    if name == ".":
+        return own_file if is_file(own_file) else None
+    if os.path.isabs(name):
+        if is_file(name):
+            return name
+        name = os.path.basename(name)
+    prefixes = os.environ.get("HDF5_VDS_PREFIX", "").split(os.pathsep)
+    prefixes.append(os.fsdecode(dataset.id.get_access_plist().get_virtual_prefix()))  # with ${ORIGIN} replaced
+    real_folder = os.path.dirname(os.path.realpath(own_file))
+    folders = [*filter(None, prefixes), os.path.dirname(own_file), os.curdir, real_folder]  # in HDF5's order
+    return next(filter(is_file, (os.path.join(folder, name) for folder in folders)), None)
 
 
 def is_pattern(source: VirtualMapping) -> bool:
     """Whether a source stands for any number of datasets, of which HDF5 takes as many as there are."""
     return any("%b" in name.replace("%%", "") for name in (source.file_name, source.dset_name))
-
-
-def _source_paths(dataset: h5py.Dataset, name: str) -> Iterator[str]:
-    """The paths that HDF5 tries for the file of a source, in its order."""
-    own_file = dataset.file.filename
-    if name == ".":
-        yield own_file
-        return
-    if os.path.isabs(name):
-        yield name
-        name = os.path.basename(name)
-    prefixes = os.environ.get("HDF5_VDS_PREFIX", "").split(os.pathsep)
-    prefixes.append(os.fsdecode(dataset.id.get_access_plist().get_virtual_prefix()))  # with ${ORIGIN} replaced
-    for folder in (
-        *filter(None, prefixes),
-        os.path.dirname(own_file),
-        os.curdir,
-        os.path.dirname(os.path.realpath(own_file)),
-    ):
-        yield os.path.join(folder, name)
 
 
 def read_held_versions(holder: h5py.Group, member: h5py.HLObject) -> list[FileVersion]:

@@ -65,15 +65,6 @@ def count_cache_bytes(handle: h5py.File, datasets: Iterable[h5py.Dataset]) -> in
     return nbytes
 
 
-def list_file_ids(handle: h5py.File, datasets: Iterable[h5py.Dataset]) -> list[h5py.h5f.FileID]:
-    """A file, and the files that its datasets keep open because they are links. Empty if the file is closed."""
-    if not handle:
-        return []
-    by_file = {dataset.id.fileno: dataset for dataset in datasets if dataset}
-    by_file.pop(handle.id.fileno, None)
-    return [handle.id, *(h5py.h5i.get_file_id(dataset.id) for dataset in by_file.values())]
-
-
 def count_metadata_bytes(file: h5py.h5f.FileID) -> int:
     """The most bytes of memory that the present contents of a file's metadata cache take."""
     _, _, stored_bytes, _ = file.get_mdc_size()
@@ -92,11 +83,6 @@ def empty_metadata_cache(file: h5py.h5f.FileID) -> None:
     with suppress(OSError, RuntimeError):  # the next read of this file deals with an I/O error
         h5py.h5a.exists(file, b"any")  # HDF5 shrinks the cache only when it next looks something up
     file.set_mdc_config(usual)
-
-
-def is_metadata_too_large(metadata_by_file: Collection[int]) -> bool:
-    """Whether a reader has to empty the metadata cache of a file."""
-    return sum(metadata_by_file) > METADATA_BYTES
 
 
 def are_caches_too_large(files: int, chunks_by_file: Collection[int], metadata_by_file: Collection[int]) -> bool:

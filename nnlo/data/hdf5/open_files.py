@@ -9,17 +9,8 @@ from contextlib import contextmanager, suppress
 
 import h5py
 
+from nnlo.data.hdf5 import limits
 from nnlo.data.hdf5.files import OpenFile, OpenFileRegistry, describe_error, read_held_versions
-from nnlo.data.hdf5.limits import (
-    OPEN_FILES,
-    are_caches_too_large,
-    can_open_another,
-    count_cache_bytes,
-    count_metadata_bytes,
-    empty_metadata_cache,
-    is_metadata_too_large,
-    list_file_ids,
-)
 from nnlo.data.hdf5.readers import READERS, FileIdentity, FileVersion
 from nnlo.data.hdf5.selection import ArraySelection
 from nnlo.data.schema import Schema, guard_file
@@ -84,7 +75,7 @@ class OpenFiles:
         datasets = self._list_datasets(file)
         held = [version for dataset in set(datasets) for version in read_held_versions(handle, dataset)]
         self._versions[file] |= {version.identity: version.settle() for version in held}
-        self._cache_bytes[file] = count_cache_bytes(handle, datasets)
+        self._cache_bytes[file] = limits.count_cache_bytes(handle, datasets)
         self._limit_caches(file)
 
     def drop_handles(self) -> None:
@@ -130,7 +121,7 @@ class OpenFiles:
         if file in self.handles and not self.handles[file]:  # closed by `close_with_siblings`
             self._forget(file).close()
         if file not in self.handles:
-            if not can_open_another(len(self.handles)):
+            if not limits.can_open_another(len(self.handles)):
                 # It closes with its last reference. `close()` would visit the objects of all other open files.
                 self._forget(next(iter(self.handles)))
             handle = self._shared.open(file)
@@ -143,20 +134,26 @@ class OpenFiles:
         return [array.dataset for selection in self.selections.get(file, ()) for array in selection.arrays]
 
     def _list_file_ids(self, file: str) -> list[h5py.h5f.FileID]:
-        return list_file_ids(self.handles[file], self._list_datasets(file))
+        """A file, and the files that its datasets keep open because they are links. Empty if the file is closed."""
+        handle = self.handles[file]
+        if not handle:
+            return []
+        by_file = {dataset.id.fileno: dataset for dataset in self._list_datasets(file) if dataset}
+        by_file.pop(handle.id.fileno, None)
+        return [handle.id, *(h5py.h5i.get_file_id(dataset.id) for dataset in by_file.values())]
 
     def _limit_caches(self, file: str) -> None:
         """Count the metadata of a file that has just been read, and free the oldest caches that exceed the limits."""
         self._metadata_bytes.pop(file, None)
-        self._metadata_bytes[file] = sum(map(count_metadata_bytes, self._list_file_ids(file)))
-        while is_metadata_too_large(self._metadata_bytes.values()):
+        self._metadata_bytes[file] = sum(map(limits.count_metadata_bytes, self._list_file_ids(file)))
+        while sum(self._metadata_bytes.values()) > limits.METADATA_BYTES:
             oldest = next(iter(self._metadata_bytes))
             del self._metadata_bytes[oldest]
             for file_id in self._list_file_ids(oldest):
-                empty_metadata_cache(file_id)
+                limits.empty_metadata_cache(file_id)
         # The files that other copies keep open, such as the one that has inspected them, take memory too.
-        files = max(len(self.handles), min(self._shared.count, OPEN_FILES))
-        while are_caches_too_large(files, self._cache_bytes.values(), self._metadata_bytes.values()):
+        files = max(len(self.handles), min(self._shared.count, limits.OPEN_FILES))
+        while limits.are_caches_too_large(files, self._cache_bytes.values(), self._metadata_bytes.values()):
             self._close_datasets(next(iter(self._cache_bytes)))
 
     def _drop_handle(self, file: str) -> None:

@@ -184,55 +184,6 @@ class ArraySelection:
         return f"'{self.spec.name}' has {join_names(texts, ' and ')}"
 
 
-def select_arrays(
-    file: str,
-    handle: h5py.File,
-    specs: Sequence[ArraySpec],
-    samples_last: bool,
-    ignore_label: int | None,
-    read_threads: int | None = None,
-) -> list[ArraySelection]:
-    """Find the arrays of a file for each of `specs`, without reading samples.
-
-    Args:
-        specs: The features, perhaps the labels, and after those perhaps the weights.
-        ignore_label: A label that stays a number even if it is the file's fill value.
-
-    Raises:
-        DataError: If something is missing, damaged or does not hold numbers.
-    """
-    finder = _ArrayFinder(file, handle, samples_last, read_threads)
-    with _report_damage(file):
-        if len(specs) == 1:
-            return [finder.select(finder.locate_table(specs[0], specs[0]))]
-        features = finder.locate_table(specs[0], specs[1])
-        labels = finder.locate_table(specs[1], features)
-        selections = [finder.select(features), finder.select(labels, ignore_label)]
-        return selections + [finder.select_numbers(numbers, (labels, features)) for numbers in specs[2:]]
-
-
-def select_sizes(
-    file: str,
-    handle: h5py.File,
-    name: str,
-    features: ArraySpec,
-    labels: ArraySpec,
-    samples_last: bool,
-    read_threads: int | None,
-) -> ArraySelection:
-    """The dataset `name`, or else that column of the labels, of the features or of a table at the top of the file.
-
-    The file need not have `features` and `labels`, since a subclass of `Data` may read others. Raises DataError.
-    """
-    finder = _ArrayFinder(file, handle, samples_last, read_threads)
-    with _report_damage(file):
-        features = finder.locate_table(features, labels)
-        tables = [finder.locate_table(labels, features), features]
-        if name not in handle:
-            tables += [ArraySpec(table, None, SIZES_FLAG) for table in finder.list_top_tables() if table != "/"]
-        return finder.select_numbers(ArraySpec(name, None, SIZES_FLAG), tables)
-
-
 @contextmanager
 def _report_damage(file: str) -> Iterator[None]:
     try:
@@ -241,25 +192,48 @@ def _report_damage(file: str) -> Iterator[None]:
         raise DataError(f"{file}: cannot be read: damaged ({error.args[0]})") from None
 
 
-def describe_contents(file: str, handle: h5py.File, spec: ArraySpec) -> str:
-    """What a file has that `spec` could name, for a message."""
-    return _ArrayFinder(file, handle, samples_last=False).describe_contents(spec)
-
-
 @dataclass(frozen=True)
-class _ArrayFinder:
+class ArrayFinder:
+    """Finds the arrays of an open file, without reading samples."""
+
     file: str
     handle: h5py.File
     samples_last: bool
     read_threads: int | None = None
 
-    def locate_table(self, spec: ArraySpec, other: ArraySpec) -> ArraySpec:
+    def select_arrays(self, specs: Sequence[ArraySpec], ignore_label: int | None = None) -> list[ArraySelection]:
+        """The arrays for `specs`, which are the features, perhaps the labels, and after those perhaps the weights.
+
+        `ignore_label` stays a number even if it is the file's fill value.
+        Raises DataError if something is missing, damaged or does not hold numbers.
+        """
+        with _report_damage(self.file):
+            if len(specs) == 1:
+                return [self._select(self._locate_table(specs[0], specs[0]))]
+            features = self._locate_table(specs[0], specs[1])
+            labels = self._locate_table(specs[1], features)
+            selections = [self._select(features), self._select(labels, ignore_label)]
+            return selections + [self._select_numbers(numbers, (labels, features)) for numbers in specs[2:]]
+
+    def select_sizes(self, name: str, features: ArraySpec, labels: ArraySpec) -> ArraySelection:
+        """The dataset `name`, or else that column of the labels, of the features or of a table at the top of the file.
+
+        The file need not have `features` and `labels`, since a subclass of `Data` may read others. Raises DataError.
+        """
+        with _report_damage(self.file):
+            features = self._locate_table(features, labels)
+            tables = [self._locate_table(labels, features), features]
+            if name not in self.handle:
+                tables += [ArraySpec(table, None, SIZES_FLAG) for table in self._list_top_tables() if table != "/"]
+            return self._select_numbers(ArraySpec(name, None, SIZES_FLAG), tables)
+
+    def _locate_table(self, spec: ArraySpec, other: ArraySpec) -> ArraySpec:
         """If columns are picked from an unnamed table: the table of `other`, or the only one that has them."""
         if not spec.columns or spec.name != _DEFAULT_NAMES[spec.flag] or spec.name in self.handle:
             return spec
         if other.name and other.name in self.handle and spec.columns[0] in self._table(other.name):
             return replace(spec, name=other.name)
-        tables = self.list_top_tables()
+        tables = self._list_top_tables()
         candidates = (
             [name for name, table in tables.items() if all(column in table for column in spec.columns)]
             or [name for name, table in tables.items() if any(column in table for column in spec.columns)]
@@ -267,7 +241,7 @@ class _ArrayFinder:
         )
         return replace(spec, name=candidates[0]) if len(candidates) == 1 else spec
 
-    def select(self, spec: ArraySpec, not_missing: int | None = None) -> ArraySelection:
+    def _select(self, spec: ArraySpec, not_missing: int | None = None) -> ArraySelection:
         if len(split_words(spec.name)) > 1 and spec.name not in self.handle and not spec.columns:
             return self._select_several(spec, not_missing)
         if not spec.name or spec.name not in self.handle:
@@ -298,13 +272,13 @@ class _ArrayFinder:
     def _select_several(self, spec: ArraySpec, not_missing: int | None) -> ArraySelection:
         """The datasets in a list of names, as if they were the members of a group, but in the order of the list."""
         specs = [replace(spec, name=name, trained_order=()) for name in split_words(spec.name)]
-        parts = [self.select(each, not_missing) for each in specs]
+        parts = [self._select(each, not_missing) for each in specs]
         members = [member for part in parts for member in part.members or [part.spec.name.rpartition("/")[2]]]
         if len(set(members)) < len(members):
             members = [f"{part.spec.name}/{member}".rstrip("/") for part in parts for member in part.members or [""]]
         return ArraySelection(spec, [array for part in parts for array in part.arrays], tuple(members))
 
-    def select_numbers(self, spec: ArraySpec, tables: Sequence[ArraySpec]) -> ArraySelection:
+    def _select_numbers(self, spec: ArraySpec, tables: Sequence[ArraySpec]) -> ArraySelection:
         """A number for each sample, such as its weight: a dataset, or else a column of one of the `tables`."""
         if not spec.name or spec.name not in self.handle:
             owner = next((table.name for table in tables if spec.name in self._table(table.name)), None)
@@ -313,7 +287,7 @@ class _ArrayFinder:
                 contents = describe_names(self.handle) + (f", and the columns {', '.join(columns)}" if columns else "")
                 raise MissingDatasetError(self.file, spec.name, contents, spec.name_flag)
             spec = ArraySpec(owner, None, spec.flag, (spec.name,))
-        selection = self.select(spec)
+        selection = self._select(spec)
         if selection.members or math.prod(selection.arrays[0].shape[1:]) != 1 or selection.arrays[0].dtype.kind == "c":
             raise DataError(f"{self.file}: {selection.describe_shapes()}: {spec.flag} takes one real number per sample")
         return selection
@@ -323,7 +297,7 @@ class _ArrayFinder:
             return {}
         return open_table(self.file, open_member(self.file, self.handle, name), self.samples_last)
 
-    def list_top_tables(self) -> dict[str, Mapping[str, StoredArray]]:
+    def _list_top_tables(self) -> dict[str, Mapping[str, StoredArray]]:
         """The file itself, and the tables at its top level; empty for one that cannot be read."""
         tables: dict[str, Mapping[str, StoredArray]] = {}
         for name in ("/", *self.handle):
@@ -340,7 +314,7 @@ class _ArrayFinder:
     def describe_contents(self, spec: ArraySpec) -> str:
         """The names in the file, and the columns of those tables whose columns are not among them."""
         texts = [describe_names(self.handle)]
-        for name, table in self.list_top_tables().items():
+        for name, table in self._list_top_tables().items():
             if isinstance(table, dict) and table:
                 texts.append(f"'{name}' has the columns {', '.join(table)}, for {_COLUMNS_FLAGS[spec.flag]}")
         return "; ".join(texts)

@@ -12,7 +12,7 @@ from torch import nn
 from nnlo.data.base import Data
 from nnlo.data.h5 import H5Data
 from nnlo.data.hdf5.files import open_file
-from nnlo.data.hdf5.selection import FEATURES_FLAG, ArraySpec, select_arrays
+from nnlo.data.hdf5.selection import FEATURES_FLAG, ArrayFinder, ArraySpec
 from nnlo.data.loader import Batch
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
@@ -98,7 +98,7 @@ def _is_packed(reader: H5Data, file: str) -> bool:
     """Whether netCDF's attributes turn the stored features into other numbers."""
     # Rank 0 need not be able to read the workers' files.
     with suppress(DataError, OSError), open_file(file) as handle:
-        [features] = select_arrays(file, handle, [reader.features_spec], reader.sample_axis == "last", None)
+        [features] = ArrayFinder(file, handle, reader.sample_axis == "last").select_arrays([reader.features_spec])
         packings = [array.packing for array in features.arrays if array.packing]
         return any(packing.scale not in (None, 1) or packing.offset or packing.unsigned for packing in packings)
     return False
