@@ -179,7 +179,8 @@ def with_micro_batches(loss: Loss, most: int, data: Data) -> Loss:
     from nnlo.model.micro_batches.merged import run_merged
     from nnlo.tensors.gather.parts import ListMemory
 
-    cutter = MicroBatchCutter.for_data(most, data, partial(run_merged, lists=ListMemory(has_lists_of_fields(data))))
+    stacks = has_lists_of_fields(data)
+    cutter = MicroBatchCutter(most, stacks, partial(run_merged, lists=ListMemory(stacks)))
     return loss.with_step(replace(loss.step, micro_batching=cutter))
 
 

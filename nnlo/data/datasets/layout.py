@@ -158,9 +158,8 @@ def replace_entries(batch: Any, entries: list[Any]) -> Any:
     return _map_children(_TOP, batch, lambda *_: next(remaining))
 
 
-@dataclass
 class Alignment:
-    """What a batch has in common with its parts.
+    """What a batch has in common with its `parts`, which have so many samples as `sizes` says.
 
     Attributes:
         rows: The places of the arrays and lists that have a row for each sample.
@@ -168,16 +167,10 @@ class Alignment:
         is_complete: Whether all other entries are without samples too, so that the batch can be cut.
     """
 
-    rows: set[str] = field(default_factory=set)
-    numbers: dict[str, list[Any]] = field(default_factory=dict)
-    is_complete: bool = False
-
-    @classmethod
-    def of(cls, whole: Any, parts: Sequence[Any], sizes: Sequence[int]) -> Alignment:
-        """Align a batch with its `parts`, which have so many samples."""
-        alignment = cls()
-        alignment.is_complete = len(parts) > 1 and alignment._add(_TOP, [whole, *parts], [sum(sizes), *sizes])
-        return alignment
+    def __init__(self, whole: Any, parts: Sequence[Any], sizes: Sequence[int]) -> None:
+        self.rows: set[str] = set()
+        self.numbers: dict[str, list[Any]] = {}
+        self.is_complete = len(parts) > 1 and self._add(_TOP, [whole, *parts], [sum(sizes), *sizes])
 
     def _add(self, place: str, entries: list[Any], sizes: list[int]) -> bool:
         """Note what these entries of the batch and its parts hold, and return whether they can be cut."""

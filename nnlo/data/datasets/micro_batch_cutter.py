@@ -6,10 +6,8 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Any
 
-from nnlo.data.base import Data
 from nnlo.data.datasets.layout import BatchLayout, describe_batch, fits
 from nnlo.data.datasets.micro_batches import CollatedMicroBatches, take_micro_batches
-from nnlo.data.datasets.wrappers import has_lists_of_fields
 from nnlo.data.loader import adopt_batch, join_sides
 from nnlo.tensors.structure import count_samples, is_array
 
@@ -32,10 +30,6 @@ class MicroBatchCutter:
     run_merged: Callable[..., Any]
     needs_whole: bool = True
     _layouts: dict[Hashable, BatchLayout] = field(default_factory=dict, compare=False, repr=False)
-
-    @classmethod
-    def for_data(cls, most: int, data: Data, run_merged: Callable[..., Any]) -> MicroBatchCutter:
-        return cls(most, has_lists_of_fields(data), run_merged)
 
     def list_first_rows(self, x: Any) -> list[int]:
         """See `MicroBatching.list_first_rows`."""

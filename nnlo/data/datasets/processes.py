@@ -239,9 +239,9 @@ class _Template:
         self._connection.send(setup)
         return self._connection.recv(), Connection(recv_handle(self._connection))
 
-    def kill(self, child: Future[tuple[int, Connection]]) -> Future[int]:
-        """End a loader process, unless it has ended. The result is its exit code, or else that of the template."""
-        return self._thread.submit(self._kill, child)
+    def kill(self, child: Future[tuple[int, Connection]]) -> int:
+        """End a loader process, unless it has ended. Returns its exit code, or else that of the template."""
+        return self._thread.submit(self._kill, child).result()
 
     def _kill(self, child: Future[tuple[int, Connection]]) -> int:
         with suppress(EOFError, OSError):
@@ -309,9 +309,9 @@ class _LoaderProcess:
             connection.send((method, arguments))
             if wait_running(connection.poll, self.timeout):
                 return transfer.receive(connection)
-            self.template.kill(self._child).result()  # its late answer would be taken for that to the next call
+            self.template.kill(self._child)  # its late answer would be taken for that to the next call
             raise DataError(f"a loader process has given no batch in {self.timeout} s: raise the DataLoader's timeout")
-        code = self.template.kill(self._child).result()
+        code = self.template.kill(self._child)
         kind = LoaderKilled if code < 0 else DataError
         fault = f"a loader process has ended with code {code}"
         raise kind(f"{fault}: if memory is short, lower num_workers; with 0, you see the cause")

@@ -17,7 +17,7 @@ from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 _POLL_SECONDS = 0.01
 
 
-class LocatedStream:
+class LocatedStream(Iterator[Any]):
     """The batches of a stream whose dataset may call `get_worker_info`, here or in a forked loader process.
 
     The stream starts its processes with the first batch, whose answer is `info`. The step goes up every `step_batches`.
@@ -38,9 +38,6 @@ class LocatedStream:
     def _answer(self, number: int) -> WorkerInfo:
         self._asked[0] = 1
         return self._info._replace(step=self._info.step + number // self.step_batches)
-
-    def __iter__(self) -> Iterator[Any]:
-        return self
 
     def __next__(self) -> Any:
         with WorkerContext(self._answer, next(self._numbers)):

@@ -30,7 +30,7 @@ class WholeCollation:
         sizes = [part.stop - part.start for part in rows]
         self._whole = whole
         self._cut = [slice(start, stop) for start, stop in pairwise([0, *accumulate(sizes)])]
-        self._alignment = Alignment.of(whole, batches, sizes)
+        self._alignment = Alignment(whole, batches, sizes)
         self.has_rows = self._alignment.is_complete and bool(self._alignment.rows)
 
     def take_rows(self) -> list[Any]:

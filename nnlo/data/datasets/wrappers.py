@@ -223,14 +223,13 @@ class DatasetData(Data):
         self.block_starts: Rows = np.empty(0, dtype=np.int64)
         #: Whether a single sample that is left over joins the batch before it, as with files.
         self.joins_single_sample = loader is None
-        self._reader = _MapReader(dataset, default_collate)
-        if loader is not None:
-            self._reader = _MapReader(dataset, loader.collate_fn, takes_batches=loader.batch_sampler is None)
+        collate_fn = default_collate if loader is None else loader.collate_fn
+        self.stacks_samples = collate_fn is default_collate
+        self.takes_batches = loader is not None and loader.batch_sampler is None
+        self._reader = _MapReader(dataset, collate_fn, self.takes_batches)
         self.collate_fn = self._reader.collate_fn
-        self.stacks_samples = loader is None or loader.collate_fn is default_collate
         #: Whether batches are cut from arrays, so that no code of the user's runs.
         self.indexes_arrays = self._reader.indexes_arrays
-        self.takes_batches = self._reader.takes_batches
         self.subset_rows = self._reader.subset_rows
         self.keeps_types = all(isinstance(array, Tensor) for array in list_leaves(self._reader.arrays))
         self.marks_numpy_floats = is_marking(self._reader.collate_fn) and not self.indexes_arrays

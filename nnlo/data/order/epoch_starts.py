@@ -27,38 +27,32 @@ class EpochStarts:
 
     The state has the order of the file names, the random generators, and the `state_dict` of a loader.
     Other attributes belong to the user, and so does a list that the generator assigns to `file_names`: nnlo cannot know
-    what else has to stay in step with them. Create this object before the first pass; it records from `watch` on.
+    what else has to stay in step with them. Create this object before the first pass; it records once it has
+    `generators`.
+
+    Attributes:
+        generators: A `GeneratorState` for each random generator that the `Data` holds.
+        loader: A loader whose state is recorded too. Its `first` state stands for the start of the first epoch.
+        oldest_resumed: The earliest epoch in which any worker that shares these batches resumes.
     """
 
     def __init__(self, data: Data) -> None:
         self.data = data
         self._names = data.file_names  # the list that the generator may shuffle in place
         self._listed = list(self._names)
-        self._generators: Mapping[str, Any] | None = None
-        self._loader: StateBetweenPasses | None = None
+        self.generators: Mapping[str, Any] | None = None
+        self.loader: StateBetweenPasses | None = None
         self._states: dict[int, Any] = {}
         self._next_epoch: int | None = None
-        self._oldest_resumed: int | None = None
-
-    def watch(self, generators: Mapping[str, Any]) -> None:
-        """Start to record. `generators` has a `GeneratorState` for each random generator that the object holds."""
-        self._generators = generators
-
-    def watch_loader(self, loader: StateBetweenPasses | None) -> None:
-        """Record the state of a loader too. Its `first` state stands for the start of the first epoch."""
-        self._loader = loader
-
-    def resume_with_others(self, oldest_epoch: int | None) -> None:
-        """Note the earliest epoch in which any worker that shares these batches resumes."""
-        self._oldest_resumed = oldest_epoch
+        self.oldest_resumed: int | None = None
 
     def take_missed_epochs(self, epoch: int) -> range:
         """The passes to make before a resumed worker's first pass, which is that of `epoch`; later, none.
 
         Each pass may shuffle the user's attributes. These stay alike only if all workers make the same passes.
         """
-        oldest = self._oldest_resumed
-        self._oldest_resumed = None
+        oldest = self.oldest_resumed
+        self.oldest_resumed = None
         return range(epoch if oldest is None else oldest, epoch)
 
     def begin(self, epoch: int) -> None:
@@ -67,19 +61,19 @@ class EpochStarts:
             self._restore(self._states[epoch])
         self._next_epoch = None
         loader_state = self._states.get(epoch, {}).get("loader")
-        if self._loader and epoch == 0 and loader_state is None:
-            loader_state = self._loader.first
+        if self.loader and epoch == 0 and loader_state is None:
+            loader_state = self.loader.first
         self._record(epoch, loader_state)
 
     def end(self, epoch: int) -> None:
         """A pass has come to its end."""
         self._next_epoch = epoch + 1
-        self._record(epoch + 1, self._loader.save() if self._loader else None)
+        self._record(epoch + 1, self.loader.save() if self.loader else None)
 
     def _record(self, epoch: int, loader_state: Any) -> None:
-        if self._generators is None:
+        if self.generators is None:
             return
-        generators = {path: (_name_kind(held), held.state_dict()) for path, held in self._generators.items()}
+        generators = {path: (_name_kind(held), held.state_dict()) for path, held in self.generators.items()}
         state = {"file_order": self._find_file_order(), "generators": generators}
         if loader_state is not None:
             state["loader"] = loader_state
@@ -88,12 +82,12 @@ class EpochStarts:
         self._states = {**kept, epoch: state}
 
     def _restore(self, state: Mapping[str, Any]) -> None:
-        if self._loader and "loader" in state:  # first, since loading may draw from the generators
-            self._loader.restore(state["loader"])
+        if self.loader and "loader" in state:  # first, since loading may draw from the generators
+            self.loader.restore(state["loader"])
         order = state["file_order"] or range(len(self._listed))
         if self._has_listed_names() and len(order) == len(self._listed):
             self._names[:] = [self._listed[place] for place in order]
-        for path, held in (self._generators or {}).items():
+        for path, held in (self.generators or {}).items():
             kind, saved = state["generators"].get(path, (None, None))
             if kind == _name_kind(held):
                 held.load_state_dict(saved)

@@ -71,7 +71,7 @@ async def watch_loader(transport: Transport, job: JobPlan, starts: EpochStarts |
     shares_loader = isinstance(transport, VirtualTransport) and worker_ranks > 1
     if starts and not shares_loader:
         find = partial(LoaderState.find, starts.data) if job.config.may_checkpoint else lambda: None
-        starts.watch_loader(await read_on_all(transport, find))
+        starts.loader = await read_on_all(transport, find)
 
 
 async def start_generator(
@@ -86,14 +86,14 @@ async def start_generator(
     starts = plan.epoch_starts
     if starts is None:
         return
-    starts.watch({path: GeneratorState(held) for path, held in find_generators({"data": starts.data}).items()})
+    starts.generators = {path: GeneratorState(held) for path, held in find_generators({"data": starts.data}).items()}
     message = await run_on_all(transport, lambda: serialize(_read_epoch_starts(job, restored)) if restored else b"")
     if message := (await transport.all_gather_bytes(message))[0]:
         starts.load(deserialize(message, "rank 0"), plan.is_replicated)
     if plan.is_replicated and job.topology.workers > 1 and not job.splits_batches:
         unresized = restored if restored and restored.master.workers == job.topology.workers else None
         by_rank = await run_and_gather(transport, lambda: unresized and unresized.find_oldest_epoch())
-        starts.resume_with_others(by_rank[0])
+        starts.oldest_resumed = by_rank[0]
 
 
 async def start_replay_check(transport: Transport, job: JobPlan, context: RankContext) -> None:
