@@ -412,6 +412,19 @@ class ServerAlgorithm(Algorithm):
         """`worker` holds weights `w` from now on: the centre's, or with `reply_is_move` its approximation of them."""
 
 
+class AdditiveAlgorithm(ServerAlgorithm):
+    """The master's side of modes whose updates are finished steps: w += sum q_i."""
+
+    def combine(self, updates: Sequence[Update]) -> Tensor:
+        return total(updates)
+
+    def merge(self, updates: Sequence[Update], w: Tensor, state: State) -> Tensor:
+        return total(updates)
+
+    def step(self, w: Tensor, merged: Tensor, lineages: Sequence[UpdateInfo], state: State) -> Tensor:
+        return w.add_(merged)
+
+
 class CollectiveAlgorithm(Algorithm):
     """Workers hold the same weights, reduce their updates among themselves, and all apply the same step."""
 

@@ -17,22 +17,12 @@ addition to w would round away.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from nnlo.algos.base import (
-    InitContext,
-    MeanGradient,
-    ServerAlgorithm,
-    State,
-    SyncEveryOptions,
-    Update,
-    UpdateInfo,
-    total,
-)
+from nnlo.algos.base import AdditiveAlgorithm, InitContext, MeanGradient, State, SyncEveryOptions
 from nnlo.algos.worker_optimizer import finite_state
 from nnlo.errors import OptionsError
 from nnlo.optim import FlatOptimizer
@@ -48,7 +38,7 @@ def find_misfit(optimizer: Optimizer) -> str:
     return ""
 
 
-class Dana(MeanGradient, ServerAlgorithm):
+class Dana(MeanGradient, AdditiveAlgorithm):
     """The steps of the module's docstring; the memory that is sent holds the mean gradient, and then q.
 
     Besides the entries of `MeanGradient`, a worker's state has "optimizer", with v_i, and "ahead", the copy of x.
@@ -99,19 +89,10 @@ class Dana(MeanGradient, ServerAlgorithm):
         if x.data_ptr() != reply.data_ptr():  # the reply may have arrived in the memory of x
             x.copy_(reply)
 
-    def combine(self, updates: Sequence[Update]) -> Tensor:
-        return total(updates)
-
     def init_master(self, w: Tensor, place: InitContext) -> State:
         """The master's optimizer takes no steps; it only provides the learning rate."""
         assert place.optimizer is not None
         return {"optimizer": place.optimizer.build(w, place.groups)}
-
-    def merge(self, updates: Sequence[Update], w: Tensor, state: State) -> Tensor:
-        return total(updates)
-
-    def step(self, w: Tensor, merged: Tensor, lineages: Sequence[UpdateInfo], state: State) -> Tensor:
-        return w.add_(merged)
 
 
 def _look_ahead(optimizer: FlatOptimizer) -> None:

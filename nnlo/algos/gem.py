@@ -20,23 +20,13 @@ takes g / sqrt(v / (1 - b^t)) in place of its t-th gradient g. That is not in th
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from nnlo.algos.base import (
-    AgreedOption,
-    InitContext,
-    ServerAlgorithm,
-    State,
-    SyncEveryOptions,
-    Update,
-    UpdateInfo,
-    total,
-)
+from nnlo.algos.base import AdditiveAlgorithm, AgreedOption, InitContext, State, SyncEveryOptions
 from nnlo.options import option
 from nnlo.tensors.fused import run_fused
 from nnlo.tensors.ops import iter_blocks
@@ -83,7 +73,7 @@ class GemOptions(SyncEveryOptions):
         return {name: value for name, value in super().recorded().items() if name != "gem_adaptive" or value}
 
 
-class Gem(ServerAlgorithm):
+class Gem(AdditiveAlgorithm):
     """The steps of the module's docstring; the memory that is sent holds the sum of gradients, then u, then q."""
 
     rate_flag = "--gem-lr"
@@ -176,20 +166,11 @@ class Gem(ServerAlgorithm):
         update: Tensor = state["update"]
         return update
 
-    def combine(self, updates: Sequence[Update]) -> Tensor:
-        return total(updates)
-
     def slicing_conflict(self, clips_norm: bool) -> str | None:
         return None
 
     def init_master(self, w: Tensor, place: InitContext) -> State:
         return {}
-
-    def merge(self, updates: Sequence[Update], w: Tensor, state: State) -> Tensor:
-        return total(updates)
-
-    def step(self, w: Tensor, merged: Tensor, lineages: Sequence[UpdateInfo], state: State) -> Tensor:
-        return w.add_(merged)
 
 
 def _normalize(gradient: Tensor, state: State) -> None:
