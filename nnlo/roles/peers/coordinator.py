@@ -94,12 +94,11 @@ class PeerCoordinator(Coordinator):
             return self._reports.incoming
 
         self._full_report = FullReport(job, self._context, transport, len(transport.peers) - 1, open_channel)
-        self._arena = self._full_report.arena
         self._expects_reports = True
 
     @property
     def arena(self) -> Arena:
-        return self._arena
+        return self._full_report.arena
 
     def _scheduled_rate(self) -> float:
         return self._learning_rate
@@ -112,7 +111,7 @@ class PeerCoordinator(Coordinator):
 
     def _model_parts(self) -> dict[str, Tensor]:
         """The latest weights and buffers that rank 0 has."""
-        return {name: getattr(self._arena, name) for name in MODEL_PARTS}
+        return {name: getattr(self.arena, name) for name in MODEL_PARTS}
 
     # The event loop.
 
@@ -129,8 +128,8 @@ class PeerCoordinator(Coordinator):
         with suppress(PeerLost):
             await membership.channels[self._workers[0]].send_tree(start)
         if self._restored:
-            await self.send_states(self._restored, self.job.data.is_full_batch, self.job.cycles_data)
-            release_freed_memory(self._arena.vector.nbytes)
+            await self.send_states(self._restored, self.job.data.is_full_batch)
+            release_freed_memory(self.arena.vector.nbytes)
         self._reports.post_recv()
         while membership.present:
             await self._wait()
@@ -184,7 +183,7 @@ class PeerCoordinator(Coordinator):
             return
         if header.kind not in (Kind.REPORT, Kind.STEP_REPORT, Kind.FULL_REPORT):
             raise ProtocolError(f"peer 0 got {header.kind.name} from peer {self._reports.peer}")
-        window = read_rounds(self._arena.sums, header.count, len(self._workers), len(self.job.sum_names))
+        window = read_rounds(self.arena.sums, header.count, len(self._workers), len(self.job.sum_names))
         self._commit_held_round()
         if header.kind is Kind.REPORT:
             self._held_round = window.pop()
@@ -278,7 +277,7 @@ class PeerCoordinator(Coordinator):
 
     def _as_update(self, peer: int, stats: RoundStats) -> ReceivedUpdate:
         header = Header(Kind.UPDATE, samples=stats.samples, count=stats.batches, busy_us=round(1e6 * stats.busy))
-        return ReceivedUpdate(UpdateInfo(peer, self._steps, 0, stats.samples), header, self._arena, stats.sums)
+        return ReceivedUpdate(UpdateInfo(peer, self._steps, 0, stats.samples), header, self.arena, stats.sums)
 
     @property
     def _needs_weights(self) -> bool:
@@ -299,16 +298,13 @@ class PeerCoordinator(Coordinator):
         self._has_requested_report = False
         if header.flags & Flag.AVERAGE:
             self.validation.model.average = self._full_report.average
-        text = self._arena.storage[self._full_report.text_start : header.nbytes]
+        text = self.arena.storage[self._full_report.text_start : header.nbytes]
         self._algorithm_report = json.loads(text.numpy().tobytes())
         finished = bool(header.flags & Flag.FINISHED)
         is_sync_point = self._sync_points.is_due(self.samples_done, self.batches_done, finished)
         stop_requested = await self._run_sync_point(finished)
-        training_over = stop_requested or self.finished
         signalled = worker_signalled or self._signals.caught is not None
-        save = self.failure is None and self.is_checkpoint_due(training_over, signalled)
-        preempting = save and signalled and not training_over and self.checkpointer.can_save
-        self._expects_rounds = not (training_over or preempting)
+        save, preempting = self._plan_continuation(stop_requested, signalled)
         self._keep_optimizer_state(is_sync_point, stop_requested)
         kind = Kind.STOP if stop_requested or preempting else Kind.CONTINUE
         flags = self._control_sender.send(self._reports.peer, self.controller.control)
@@ -320,6 +316,14 @@ class PeerCoordinator(Coordinator):
                 await self._save_checkpoint(preempting)
         if preempting:
             await self.preempt()
+
+    def _plan_continuation(self, stop_requested: bool, signalled: bool) -> tuple[bool, bool]:
+        """Settle whether more rounds follow; returns whether to save a checkpoint, and whether it preempts the run."""
+        training_over = stop_requested or self.finished
+        save = self.failure is None and self.is_checkpoint_due(training_over, signalled)
+        preempting = save and signalled and not training_over and self.checkpointer.can_save
+        self._expects_rounds = not (training_over or preempting)
+        return save, preempting
 
     def _keep_optimizer_state(self, is_sync_point: bool, stop_requested: bool) -> None:
         """Before the first worker goes on, fetch its optimizer's state if hooks that are yet to run may read it."""
@@ -381,23 +385,19 @@ class PeerCoordinator(Coordinator):
             return False
         return True
 
-    async def send_states(self, restored: RestoredCheckpoint, is_full_batch: bool, cycles_data: bool) -> None:
+    async def send_states(self, restored: RestoredCheckpoint, is_full_batch: bool) -> None:
         """Resume the workers from a checkpoint, which another number of workers may have saved.
 
         Each worker is sent its saved state. A worker without a saved state gets what is replicated on all workers, and
-        the extra state of the first.
-
-        Args:
-            is_full_batch: Whether a step is a whole epoch. It is divided anew, as `micro_batch` may have changed.
-            cycles_data: Whether the workers cycle through their shards. If their number has changed, each begins its
-                new shard, and the run's epoch goes on.
+        the extra state of the first. With `is_full_batch`, a step is a whole epoch. It is divided anew, as
+        `micro_batch` may have changed.
         """
         restored.drop_master_tensors()
         first = restored.read_worker(1)
         saved_workers = restored.master.workers
         is_resized = saved_workers != len(self._workers)
         ranges = [first.spans, *(restored.read_worker(number).spans for number in range(2, saved_workers + 1))]
-        if is_full_batch or (cycles_data and is_resized):
+        if is_full_batch or (self.job.cycles_data and is_resized):  # each begins its new shard, within the run's epoch
             assigned: list[Spans] = []
         elif not is_resized:
             assigned = ranges
@@ -464,9 +464,9 @@ class PeerCoordinator(Coordinator):
         self._workers = peers
         self._has_requested_report = False
         if peers[0] != self._reports.peer:  # the first worker is lost, so another one reports
-            before = self._arena
+            before = self.arena
             self._open_reports(self.transport, self.job)
-            self._arena.copy_body(before)
+            self.arena.copy_body(before)
             self._reports.post_recv()
             self._report_requests = self.transport.channel(peers[0], tags.FULL_REPORT_REQUESTS, HEADER_BYTES)
 

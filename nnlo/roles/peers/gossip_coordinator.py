@@ -143,7 +143,7 @@ class GossipCoordinator(PeerCoordinator):
         for peer in self._workers:
             await membership.channels[peer].send_tree(start)
         if self._restored:
-            await self.send_states(self._restored, is_full_batch=False, cycles_data=True)
+            await self.send_states(self._restored, is_full_batch=False)
         while membership.present:
             await self._receive_mail()
             self._mail.send_orders()
@@ -260,10 +260,7 @@ class GossipCoordinator(PeerCoordinator):
 
     async def _decide(self) -> None:
         """Tell the nodes, which all wait after the same round, how to go on."""
-        training_over = self._is_stopping or self.finished
-        save = self.failure is None and self.is_checkpoint_due(training_over, self._is_signalled)
-        preempting = save and self._is_signalled and not training_over and self.checkpointer.can_save
-        self._expects_rounds = not (training_over or preempting)
+        save, preempting = self._plan_continuation(self._is_stopping, self._is_signalled)
         regroups = self._has_lost_nodes and self._expects_rounds
         if regroups:
             self._workers = list(self._membership.present)

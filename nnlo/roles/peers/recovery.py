@@ -51,9 +51,9 @@ class NewGroup(NamedTuple):
     rounds: int
     epoch: int
     spans: list[Spans] | None
-    state: ReplicaState | None = None
-    control: dict[str, Any] | None = None
-    shares: Sequence[int] = ()
+    state: ReplicaState | None
+    control: dict[str, Any]
+    shares: Sequence[int]
 
 
 async def await_new_group(

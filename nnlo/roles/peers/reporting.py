@@ -6,7 +6,6 @@ import json
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
 
 from nnlo.comm import tags
 from nnlo.comm.base import CollectiveTransport, SendRequest, Transport
@@ -24,7 +23,7 @@ class Decision(NamedTuple):
 
     keep_training: bool
     send_state: bool
-    has_control: bool = False
+    has_control: bool
 
 
 class StatsReporter:
@@ -69,11 +68,10 @@ class StatsReporter:
         """Send the rounds of a window with the model and the algorithm's `summary`. Call `receive_decision` next."""
         await self._write_rounds(window)
         self._channel.post_recv()
-        storage = self._full_report.arena.storage
         text = torch.frombuffer(bytearray(json.dumps(summary).encode()), dtype=torch.uint8)
         nbytes = self._full_report.text_start + len(text)
-        storage[self._full_report.text_start : nbytes].copy_(text)
-        send = self._start_send(Header(Kind.FULL_REPORT, flags, nbytes=nbytes, count=len(window)), storage)
+        self._full_report.arena.storage[self._full_report.text_start : nbytes].copy_(text)
+        send = self._start_send(Header(Kind.FULL_REPORT, flags, nbytes=nbytes, count=len(window)))
         await wait_for(self._transport, send)
 
     async def receive_decision(self, wait: IdleWait, optimizer_state: OptimizerStateSender) -> Decision | None:
@@ -94,13 +92,12 @@ class StatsReporter:
 
     async def _send_rounds(self, kind: Kind, window: list[Round]) -> None:
         nbytes = Arena.sums_end(await self._write_rounds(window))
-        header = Header(kind, nbytes=nbytes, count=len(window))
-        self._last_send = self._start_send(header, self._full_report.arena.storage)
+        self._last_send = self._start_send(Header(kind, nbytes=nbytes, count=len(window)))
 
-    def _start_send(self, header: Header, memory: Tensor) -> SendRequest:
+    def _start_send(self, header: Header) -> SendRequest:
         if self._channel.ready:  # no message is due, so rank 0 is lost: this raises PeerLost
             self._channel.recv_header()
-        return self._channel.send(header, memory)
+        return self._channel.send(header, self._full_report.arena.storage)
 
 
 async def broadcast_decision(workers: CollectiveTransport, decision: Decision | None, wait: IdleWait) -> Decision:

@@ -25,7 +25,7 @@ from nnlo.roles.compute.stats import RoundStats
 
 #: Rounds are joined into measurements of at least so many seconds, which span several time slices of a shared core.
 _MEASURED_SECONDS = 0.1
-#: A change of the shares takes at least so many measurements.
+#: A change of the shares takes at least so many measurements, in which a worker has to differ from the others.
 _MEASUREMENTS = 8
 #: Times vary at least by this fraction, as far as the test for unequal workers is concerned.
 _LEAST_NOISE = 0.03
@@ -185,20 +185,14 @@ class SpeedMonitor:
     The noise is estimated from how these deviations change from step to step, which a lasting difference of speed
     does not affect.
 
-    Args:
-        patience: For how many steps a worker has to differ from the others before the difference is believed.
-        least_noise: The fraction by which times are taken to vary at least.
-
     Attributes:
         are_unequal: Set once the workers are found to differ, and never cleared.
         steps: The number of steps that have been recorded.
     """
 
-    def __init__(self, patience: int = _MEASUREMENTS, least_noise: float = _LEAST_NOISE) -> None:
+    def __init__(self) -> None:
         self.are_unequal = False
         self.steps = 0
-        self._patience = patience
-        self._least_noise = least_noise
         self._times: deque[list[float]] = deque(maxlen=_RECENT_TIMES)
         self._deviations: list[float] = []  # in the last step
         self._noises: deque[float] = deque(maxlen=16)
@@ -207,7 +201,7 @@ class SpeedMonitor:
     @property
     def noise(self) -> float:
         """The fraction by which a time varies by chance; known once two steps have been compared."""
-        return max(self._least_noise, statistics.fmean(self._noises))
+        return max(_LEAST_NOISE, statistics.fmean(self._noises))
 
     def record(self, times: Sequence[float]) -> None:
         """Note the seconds that each worker has needed for a step, and compare them."""
@@ -236,7 +230,7 @@ class SpeedMonitor:
             for sign in (1, -1):
                 excess = (sign * deviation / noise - _TOLERANCE) / _THRESHOLD
                 # One step counts only up to a cap, so that a single stall cannot reach the threshold, which is 1.
-                total = self._evidence[worker, sign] + min(excess, 1 / self._patience)
+                total = self._evidence[worker, sign] + min(excess, 1 / _MEASUREMENTS)
                 self.are_unequal |= total >= 1 and excess > 0
                 # Evidence does not fall below 0. The upper limit lets it fade soon after a stall.
                 self._evidence[worker, sign] = min(max(0.0, total), 1.0)

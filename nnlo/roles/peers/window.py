@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-import numpy as np
 from torch import Tensor
 
 from nnlo.algos import Pattern
@@ -56,7 +55,7 @@ def write_rounds(rounds: list[Round], memory: Tensor) -> int:
 def read_rounds(memory: Tensor, count: int, workers: int, sums: int) -> list[Round]:
     """The inverse of `write_rounds`, for `count` rounds of so many workers, each with so many sums."""
     size = row_size(sums)
-    table = np.reshape(memory.numpy()[: count * (1 + workers * size)], (count, 1 + workers * size))
+    table = memory.numpy()[: count * (1 + workers * size)].reshape(count, 1 + workers * size)
     rows = table[:, 1:].reshape(count, workers, size).tolist()
     flags = table[:, 0].tolist()
     return [Round(list(map(RoundStats.from_row, own)), int(flag)) for own, flag in zip(rows, flags, strict=True)]

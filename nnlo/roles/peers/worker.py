@@ -532,7 +532,7 @@ class PeerWorker(ABC):
         self._workers = await self._workers.shrink(tuple(group.peers))
         if progress.in_round:
             self._engine.restore_buffers()
-        self._adopt_control(Control(**group.control or {}))
+        self._adopt_control(Control(**group.control))
         if group.state is not None:  # another worker has completed a round more, or this one has no weights yet
             self._adopt_weights({name: group.state[name] for name in MODEL_PARTS})
             if group.state["alike"]:

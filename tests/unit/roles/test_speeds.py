@@ -1,6 +1,7 @@
 """Whether workers differ in speed."""
 
 from collections.abc import Sequence
+from unittest import mock
 
 import numpy as np
 
@@ -8,12 +9,13 @@ from nnlo.roles.peers.shares import SpeedMonitor
 
 
 def steps_until_unequal(times: Sequence[float], jitter: float, patience: int, steps: int) -> int | None:
-    monitor = SpeedMonitor(patience, least_noise=0.1)
+    monitor = SpeedMonitor()
     noise = np.random.default_rng(0).normal(1, jitter, (steps, len(times)))
-    for step, factors in enumerate(noise, 1):
-        monitor.record((factors * times).tolist())
-        if monitor.are_unequal:
-            return step
+    with mock.patch.multiple("nnlo.roles.peers.shares", _MEASUREMENTS=patience, _LEAST_NOISE=0.1):
+        for step, factors in enumerate(noise, 1):
+            monitor.record((factors * times).tolist())
+            if monitor.are_unequal:
+                return step
     return None
 
 
