@@ -66,32 +66,19 @@ ROOT = _Law(0.5, 32_768)
 
 @dataclass(frozen=True)
 class Situation:
-    """What the rules go by.
-
-    Attributes:
-        batch: The samples in a batch of one of them.
-        is_sgd: Whether `--optimizer` is SGD, with or without momentum.
-        given: The options of the mode that the user has set.
-        batches: The batches of an epoch; infinite until they are known.
-        epochs: The length of the run.
-        rounds: Its steps of the centre weights, if it goes by those instead.
-        rate: The learning rate of `--optimizer`; NaN if that is not known.
-        optimizer: The model's own, if the workers may step with it.
-        has_aggregators: Whether updates are combined on their way to the master.
-        width: That of the model's widest layer.
-    """
+    """What the rules go by."""
 
     workers: int
-    batch: int
-    is_sgd: bool = False
-    given: Collection[str] = ()
-    batches: float = math.inf
+    batch: int  # the samples in a batch of one worker
+    is_sgd: bool = False  # whether `--optimizer` is SGD, with or without momentum
+    given: Collection[str] = ()  # the options of the mode that the user has set
+    batches: float = math.inf  # those of an epoch; infinite until they are known
     epochs: float = math.inf
-    rounds: int | None = None
-    rate: float = math.nan
-    optimizer: OptimizerSpec | None = None
-    has_aggregators: bool = False
-    width: float = 1.0
+    rounds: int | None = None  # the run's steps of the centre weights, if it goes by those instead of epochs
+    rate: float = math.nan  # the learning rate of `--optimizer`; NaN if that is not known
+    optimizer: OptimizerSpec | None = None  # the model's own, if the workers may step with it
+    has_aggregators: bool = False  # whether updates are combined on their way to the master
+    width: float = 1.0  # that of the model's widest layer
 
     @property
     def busy_workers(self) -> float:

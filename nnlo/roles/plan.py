@@ -33,77 +33,45 @@ class StepKind(Enum):
 
 @dataclass(frozen=True, kw_only=True)
 class ExchangePlan:
-    """The protocol of an algorithm, as the roles follow it. `ExchangePlan.of` builds and checks it.
-
-    Attributes:
-        pattern: Who exchanges with whom.
-        sync_every: The most batches behind one update.
-        gradient_is_update: The backward pass writes straight into the memory that is sent.
-        sends_gradient: The learning rate is applied after the exchange.
-        error_feedback: What a codec drops is added to the next update.
-        reports_decoded: `Algorithm.sent` is called with each compressed update as its receiver decodes it.
-        is_synchronous: A step waits for all workers that have batches. Otherwise each update is a step of its own.
-        is_lockstep: A step waits even for workers without a batch.
-        pulls_first: The update depends on the centre weights, and gets no reply. This and the following are for the
-            parameter server.
-        is_pipelined: The next update is computed while the last one is in flight.
-        replies_before_step: A reply holds the weights from before the step, not from after it.
-        replies_delta: A reply holds the compressed difference between the centre weights and the worker's.
-        replies_merged: A reply holds the result of `merge`, and is sent before the step is taken.
-        backend: How an update reaches the centre weights.
-        backup_workers: The number of updates that a synchronous step does not wait for.
-        idles_at_sync_points: `Flag.EXHAUSTED` says that a worker waits for a sync point, as under a custom loop.
-        reply_into_weights: A reply may arrive in the memory that the model computes with.
-        weights_stay_fixed: A worker leaves its weights as the last reply has set them.
-        keeps_update: `receive` needs the update that was sent, which must stay unchanged until the reply.
-        allows_shared_store: The backend may be `Backend.SHARED_MEMORY`.
-        has_fused_exchange: `meet` changes a worker's weights and the centre's at once, in shared memory.
-        gathers: Every peer receives all updates and merges them. This and the following are for peers.
-        bucket_bytes: The size of the buckets that are reduced during the backward pass; 0 for none.
-        forces_buckets: Buckets are used even between ranks that share memory.
-        vectors: The number of vectors of the model's size in an update.
-        route: The way of the collectives, in words; empty for MPI between CPUs.
-        weight_index: Which of an update's sums is its weight in means; None if that is its number of samples.
-        step: How batches lead to new weights.
-        syncs_norms: BatchNorm layers normalise with the samples of all workers.
-        calls_gather: The step calls `nnlo.gather` on a part of a batch.
-        shares_weights: The workers add up the weights of their labels before each backward pass.
-    """
+    """The protocol of an algorithm, as the roles follow it. `ExchangePlan.of` builds and checks it."""
 
     pattern: Pattern
-    sync_every: int
-    gradient_is_update: bool
-    sends_gradient: bool
-    error_feedback: bool
-    reports_decoded: bool
-    is_synchronous: bool = True
-    is_lockstep: bool = True
+    sync_every: int  # the most batches behind one update
+    gradient_is_update: bool  # the backward pass writes straight into the memory that is sent
+    sends_gradient: bool  # the learning rate is applied after the exchange
+    error_feedback: bool  # what a codec drops is added to the next update
+    reports_decoded: bool  # `Algorithm.sent` is called with each compressed update as its receiver decodes it
+    is_synchronous: bool = True  # a step waits for all workers that have batches; else each update is a step
+    is_lockstep: bool = True  # a step waits even for workers without a batch
 
-    pulls_first: bool = False
-    is_pipelined: bool = False
-    replies_before_step: bool = False
-    replies_delta: bool = False
-    replies_merged: bool = False
+    # For the parameter server.
+    pulls_first: bool = False  # the update depends on the centre weights, and gets no reply
+    is_pipelined: bool = False  # the next update is computed while the last one is in flight
+    replies_before_step: bool = False  # a reply holds the weights from before the step, not from after it
+    replies_delta: bool = False  # a reply holds the compressed difference between the centre weights and the worker's
+    replies_merged: bool = False  # a reply holds the result of `merge`, and is sent before the step is taken
     backend: Backend = Backend.MESSAGES
-    backup_workers: int = 0
-    idles_at_sync_points: bool = False
-    reply_into_weights: bool = False
-    weights_stay_fixed: bool = False
-    keeps_update: bool = False
-    allows_shared_store: bool = False
-    has_fused_exchange: bool = False
+    backup_workers: int = 0  # the number of updates that a synchronous step does not wait for
+    idles_at_sync_points: bool = False  # `Flag.EXHAUSTED` says that a worker waits for a sync point, as a loop's does
+    reply_into_weights: bool = False  # a reply may arrive in the memory that the model computes with
+    weights_stay_fixed: bool = False  # a worker leaves its weights as the last reply has set them
+    keeps_update: bool = False  # `receive` needs the update that was sent, which must stay unchanged until the reply
+    allows_shared_store: bool = False  # the backend may be `Backend.SHARED_MEMORY`
+    has_fused_exchange: bool = False  # `meet` changes a worker's weights and the centre's at once, in shared memory
 
-    gathers: bool = False
-    bucket_bytes: int = 0
-    forces_buckets: bool = False
-    vectors: int = 1
-    route: str = ""
+    # For peers.
+    gathers: bool = False  # every peer receives all updates and merges them
+    bucket_bytes: int = 0  # the size of the buckets that are reduced during the backward pass; 0 for none
+    forces_buckets: bool = False  # buckets are used even between ranks that share memory
+    vectors: int = 1  # the number of vectors of the model's size in an update
+    route: str = ""  # the way of the collectives, in words; empty for MPI between CPUs
 
-    weight_index: int | None = None
+    # What the model and its step need.
+    weight_index: int | None = None  # which of an update's sums is its weight in means; None if its samples are
     step: StepKind = StepKind.GRADIENT
-    syncs_norms: bool = False
-    calls_gather: bool = False
-    shares_weights: bool = False
+    syncs_norms: bool = False  # BatchNorm layers normalise with the samples of all workers
+    calls_gather: bool = False  # the step calls `nnlo.gather` on a part of a batch
+    shares_weights: bool = False  # the workers add up the weights of their labels before each backward pass
 
     @classmethod
     def of(cls, algorithm: Algorithm, workers: int, step: StepKind = StepKind.GRADIENT) -> ExchangePlan:

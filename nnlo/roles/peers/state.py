@@ -41,10 +41,7 @@ def has_average_on_worker(job: JobPlan, transport: Transport) -> bool:
 class FullReport:
     """The sections of a full report: the rounds of a window, the model, its moving average, and a text.
 
-    Args:
-        context: This rank's model. If its weights are common, they lie outside the report.
-        transport: The group of rank 0 and the workers.
-        allocate: Gives the memory for so many bytes.
+    If the weights are common, they lie outside the report. `transport` is the group of rank 0 and the workers.
 
     Attributes:
         arena: The rounds, as its `sums`, and the model.
@@ -71,37 +68,21 @@ class FullReport:
 
 @dataclass
 class RoundState:
-    """How far the run has come. Between two rounds, this is the same on all workers.
+    """How far the run has come. Between two rounds, this is the same on all workers."""
 
-    Attributes:
-        sync_points: When rank 0 needs a full report.
-        rounds: The number of completed rounds.
-        version: The number of those whose updates were applied; until its result is read, a round counts as such.
-        epoch: The epoch of the next round.
-        samples_done: The samples that all workers have processed.
-        batches_done: The batches that all workers have processed.
-        lr_factor: The schedule's factor of the learning rate.
-        bad_in_a_row: The number of non-finite updates since the last step, counted as rank 0 does.
-        too_many_bad_updates: Whether rank 0 will end the run because of them.
-        in_round: Whether a round is in progress.
-        stats: What each worker did in the last round.
-        flags: `Flag.NON_FINITE` if the sum of its updates was dropped.
-        report: The algorithm's report, if an epoch has ended at the last full report.
-    """
-
-    sync_points: SyncPointSchedule
-    rounds: int = NOT_BEGUN
-    version: int = 0
-    epoch: int = 0
-    samples_done: int = 0
+    sync_points: SyncPointSchedule  # when rank 0 needs a full report
+    rounds: int = NOT_BEGUN  # those that are completed
+    version: int = 0  # the rounds whose updates were applied; until its result is read, a round counts as such
+    epoch: int = 0  # that of the next round
+    samples_done: int = 0  # by all workers
     batches_done: int = 0
-    lr_factor: float = 1.0
-    bad_in_a_row: int = 0
-    too_many_bad_updates: bool = False
+    lr_factor: float = 1.0  # the schedule's factor of the learning rate
+    bad_in_a_row: int = 0  # the non-finite updates since the last step, counted as rank 0 does
+    too_many_bad_updates: bool = False  # whether rank 0 will end the run because of them
     in_round: bool = False
-    stats: list[RoundStats] = field(default_factory=list)
-    flags: int = Flag.NONE
-    report: dict[str, Any] = field(default_factory=dict)
+    stats: list[RoundStats] = field(default_factory=list)  # what each worker did in the last round
+    flags: int = Flag.NONE  # `Flag.NON_FINITE` if the sum of that round's updates was dropped
+    report: dict[str, Any] = field(default_factory=dict)  # the algorithm's, if an epoch ended at the last full report
 
     def state_dict(self) -> dict[str, Any]:
         """The counters for a checkpoint. The keys are part of the file format."""
@@ -135,7 +116,6 @@ class LocalModel:
         x: The weights, shape (n,).
         average: On the first worker, the moving average of the weights; None until it has begun.
         host_sums: The copy of `metric_sums` on the host; on the CPU, the same tensor.
-        staging: Copies between the host and the device.
     """
 
     def __init__(self, transport: Transport, job: JobPlan, context: RankContext, init: InitContext) -> None:
