@@ -45,7 +45,6 @@ class HeartbeatReceiver:
     Attributes:
         channels: The channel from each worker that is not lost.
         has_heard: Set by each heartbeat, and reset by its reader.
-        count: The heartbeats so far.
     """
 
     def __init__(self, transport: Transport, workers: Sequence[int]) -> None:

@@ -78,7 +78,6 @@ class JournalEntry(NamedTuple):
     """An update that a worker has applied or rejected.
 
     Attributes:
-        peer: The worker that computed it.
         version: The version of the centre before it.
         after: The version, samples and batches after it.
         sums: Its loss and metrics, summed over samples.
@@ -107,7 +106,6 @@ class SharedStoreMemory:
         sums: The number of sums (loss and metrics) that come with an update.
         state_bytes: The size of the optimizer's state and the algorithm's accumulators.
         lock: The mutex at the start of `memory`.
-        peer: This rank.
 
     Attributes:
         weights: The memory of the arena.

@@ -23,7 +23,6 @@ class ReceivedUpdate(NamedTuple):
     """A worker's update at the rank that applies or counts it.
 
     Attributes:
-        info: Its sender, staleness and number of samples.
         arena: The memory that it lies in, perhaps combined with those of other workers.
         sums: Its loss and metrics, summed over samples.
     """
@@ -102,10 +101,8 @@ class UpdateFilter:
     """Rejects updates that hold inf or nan or are too stale, and counts them.
 
     Args:
-        recorder: The statistics of the epoch.
         max_in_a_row: The number of non-finite updates in a row that ends the job.
         rate_flag: The option of the learning rate, which the error advises to lower.
-        rank_in_job: Gives the launcher's rank of a peer, for messages.
 
     Attributes:
         failure: The reason to end the job, once there is one.
@@ -147,9 +144,7 @@ class UpdateFilter:
     def record_non_finite_sum(self, samples: Mapping[int, int], counts: bool) -> None:
         """Record that the sum of several finite updates is not finite, and was dropped.
 
-        Args:
-            samples: The samples of each update, by worker.
-            counts: Whether that counts as a non-finite update, since no other of its round has.
+        `samples` are by worker. The sum `counts` as a non-finite update if no other of its round has.
         """
         for peer, count in samples.items():
             self.recorder.record_refused(peer, count)

@@ -24,7 +24,6 @@ class FailureDetector:
     """Times out silent workers, and records lost ones in the history.
 
     Args:
-        options: The timeout, and what to do after a worker is lost.
         sync_every: The number of batches between two messages of a worker.
         seconds: Gives the training time.
 
@@ -73,16 +72,9 @@ class FailureDetector:
         return Stalled(add_stall_advice(text))
 
     def record_lost(self, workers: Sequence[int], lost: PeerLost, remaining: int, samples_done: int) -> str | None:
-        """Record that workers are lost.
+        """Record a lost worker, or all `workers` of a lost aggregator, after which so many are `remaining`.
 
-        Args:
-            workers: The lost worker, or all workers of a lost aggregator.
-            lost: The error that names the lost rank.
-            remaining: The number of workers that are left.
-            samples_done: How far the run has come.
-
-        Returns:
-            The reason why the job has to stop; None if it goes on.
+        Returns the reason why the job has to stop; None if it goes on.
         """
         hosts = self.history["hosts"]
         rank_in_job = self.transport.rank_in_job

@@ -27,10 +27,7 @@ from nnlo.topology.mixing import Mixing
 class NeighbourChannels:
     """Channels for messages of one size, each opened when its peer first becomes a neighbour.
 
-    Args:
-        transport: A group with all nodes.
-        nbytes: The size of a message's content.
-        lost: The peers that are known to be lost; others may add to it.
+    `transport` has all nodes, and `lost` the peers that are known to be lost; others may add to that set.
 
     Attributes:
         outgoing: The content to send, uint8 of shape (nbytes,); to be written only while nothing is `unsent`.
@@ -114,13 +111,7 @@ class NeighbourExchange(Exchange):
     and `collect` and `mix_statistics` once nothing is `pending`. Until there is a graph without it, a lost neighbour
     counts as one that agrees with this node.
 
-    Args:
-        transport: A group with all nodes.
-        algorithm: Gives the codec.
-        init: This node's layout and seed.
-        update: The memory of its update, shape (vectors * n,).
-        lost: The peers that are known to be lost.
-        staging: Copies between the host and the device of `update`.
+    `update` is the memory of this node's update, shape (vectors * n,), perhaps on a device.
 
     Attributes:
         own_index: Where this node's own value is among those that `collect` returns.

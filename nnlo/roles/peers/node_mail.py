@@ -75,7 +75,6 @@ class NodeDecision(NamedTuple):
     """Rank 0's decision on how the nodes go on after a round.
 
     Attributes:
-        keep_training: Whether further rounds follow.
         send_state: Whether the nodes send their states for a checkpoint.
         control: The attributes of a new `Control`; None if it has not changed.
         nodes: The nodes that are left after a loss; None if none was lost.
@@ -94,7 +93,6 @@ class NodeMail:
 
     Attributes:
         announced: The number of rounds whose loads it has announced.
-        lost: The nodes that are known to be lost.
     """
 
     def __init__(self, transport: Transport, idle_wait: IdleWait) -> None:
@@ -206,9 +204,6 @@ class CoordinatorMail:
     """Rank 0's connection to all nodes: it collects their loads and reports, and sends them orders.
 
     `nodes` are peer ids, and `timeout` evicts a node that falls silent within a message.
-
-    Attributes:
-        is_signalled: Whether a node has caught a signal.
     """
 
     def __init__(self, transport: Transport, nodes: Sequence[int], timeout: Timeout) -> None:
@@ -221,7 +216,7 @@ class CoordinatorMail:
         self._offers: dict[int, int] | None = None  # while a halt is being agreed on
         self._halt = 0
         self._is_closed = False
-        self.is_signalled = False
+        self.is_signalled = False  # by any node
 
     def listen(self, peer: int) -> Waitable:
         """Post a receive from a node; the result is ready once that has sent something or is lost."""

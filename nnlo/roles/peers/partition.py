@@ -18,9 +18,6 @@ class StaticPartition:
         pools: The batches per epoch: one number for all workers, or one for each.
         index: This worker, from 0.
         count_batches: Gives the batches of this worker's pool for each epoch, if their number may vary.
-
-    Attributes:
-        has_private_data: Whether each worker has a pool of its own.
     """
 
     def __init__(

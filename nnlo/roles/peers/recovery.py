@@ -76,7 +76,6 @@ class Membership:
     """Rank 0's record of which workers are present, and where they have stopped. Its coroutines raise `PeerLost`.
 
     Attributes:
-        channels: The channel to each worker, by peer id.
         present: The workers that are neither lost nor done.
         stopped: The positions of those among them that wait for instructions.
     """

@@ -27,11 +27,7 @@ class Decision(NamedTuple):
 
 
 class StatsReporter:
-    """Sends the first worker's reports to rank 0, and receives rank 0's requests and decisions.
-
-    Attributes:
-        last_round: The round of the last report.
-    """
+    """Sends the first worker's reports to rank 0, and receives rank 0's requests and decisions."""
 
     def __init__(self, transport: Transport, full_report: FullReport) -> None:
         coordinator = transport.peers[tags.MASTER]

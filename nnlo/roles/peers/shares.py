@@ -187,7 +187,6 @@ class SpeedMonitor:
 
     Attributes:
         are_unequal: Set once the workers are found to differ, and never cleared.
-        steps: The number of steps that have been recorded.
     """
 
     def __init__(self) -> None:

@@ -25,11 +25,7 @@ def steps_by_optimizer(job: JobPlan, plan: ExchangePlan) -> bool:
 
 
 class StepSettings:
-    """A worker's end. All workers make the same calls.
-
-    Attributes:
-        are_due: Whether a `request` has not been followed by `receive` yet.
-    """
+    """A worker's end. All workers make the same calls. Settings `are_due` from a `request` until its `receive`."""
 
     def __init__(self, transport: Transport, context: RankContext, receiver: ControlReceiver) -> None:
         self._transport = transport

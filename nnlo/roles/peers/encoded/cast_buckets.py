@@ -74,7 +74,6 @@ class BucketedCast(Reducer):
     """The mean by samples of gradients that `codec` casts. Call `follow` or `attach` before the first round.
 
     Args:
-        link: The way to the other workers.
         codec: The cast of the whole gradient.
         nbytes: The size of a bucket before the cast.
         buffers: The sum of the model's buffers, if the link carries it; the device then checks for inf and nan.
