@@ -31,7 +31,7 @@ from nnlo.comm.mpi.progress import ProgressEngine
 from nnlo.comm.mpi.segments import SegmentOutbox, SegmentSender, plan_segments
 from nnlo.comm.shm.channel import SharedChannel
 from nnlo.comm.shm.group import SharedGroup
-from nnlo.comm.shm.host import MAX_INLINE_BYTES, SharedDoorbell, channel_name
+from nnlo.comm.shm.host import MAX_INLINE_BYTES, SharedDoorbell, inbox_name
 from nnlo.comm.shm.mutex import Mutex
 from nnlo.comm.shutdown import exit_without_finalize
 from nnlo.comm.sum_sizes import MOST_GATHERED_BYTES
@@ -103,7 +103,7 @@ class MpiTransport(CollectiveTransport):
     def channel(self, peer: int, tag: int, nbytes: int) -> Channel:
         host = self.engine.host
         if host is not None and peer in host.peers:
-            name = channel_name(self.name, min(self.id, peer), max(self.id, peer), tag)
+            name = inbox_name(self.name, min(self.id, peer), max(self.id, peer), tag)
             return SharedChannel(host, self, peer, name, nbytes)
         return self._register(MpiChannel(self, self.comm, self.engine, peer, tag, nbytes, self._open_outbox(peer, tag)))
 

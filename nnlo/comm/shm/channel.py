@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import platform
 from collections import deque
-from typing import TypeAlias
 
 import numpy as np
 import torch
@@ -41,8 +40,6 @@ ORDERED = platform.machine() == "x86_64"
 #: The most bytes that a sender copies. More are left to the receivers, which can do it side by side.
 MAX_DELIVERED_BYTES = 1 << 19
 
-Message: TypeAlias = "tuple[int, Payload, int]"
-
 
 class SharedSend(SendRequest):
     """A message in flight; complete once `counter` of the other end has reached `target`, or that end is lost."""
@@ -54,7 +51,7 @@ class SharedSend(SendRequest):
 
     @property
     def ready(self) -> bool:
-        return self._channel.peer_counter(self._counter) >= self._target or self._channel.is_lost
+        return self._channel.peer_counters[self._counter] >= self._target or self._channel.is_lost
 
 
 class _CompletedSend(SendRequest):
@@ -84,7 +81,7 @@ class SharedChannel(Channel):
         self._header_slot = inbox.numpy()[-HEADER_BYTES:].data
         self._peer_inbox: Tensor | None = None
         self._map_peer(np.zeros(COUNTER_BYTES, np.uint8))
-        self._waiting: deque[Message] = deque()
+        self._waiting: deque[tuple[int, Payload, int]] = deque()  # the kind, payload and size of each message
         self._copied = 0
         self._sent = 0
         self._in_flight: deque[tuple[int, Tensor]] = deque()
@@ -105,7 +102,7 @@ class SharedChannel(Channel):
 
     def _map_peer(self, memory: Bytes) -> None:
         self._peer_bytes = memory[:-COUNTER_BYTES].data
-        self._peer_counters = memory[-COUNTER_BYTES:].data.cast("q")
+        self.peer_counters = memory[-COUNTER_BYTES:].data.cast("q")
         self._peer_header_slot = memory[-HEADER_BYTES:].data
 
     def on_message(self, kind: int, payload: Payload, nbytes: int) -> None:
@@ -114,9 +111,6 @@ class SharedChannel(Channel):
 
     def on_loss(self) -> None:
         self.is_lost = True
-
-    def peer_counter(self, counter: int) -> int:
-        return self._peer_counters[counter]
 
     # Receiving.
 
@@ -170,9 +164,9 @@ class SharedChannel(Channel):
         if opening.nbytes > HEADER_BYTES or not isinstance(opening, Header):
             return super().send_header(opening)
         self._sent += 1
-        if ORDERED and self._peer_counters[POSTED] == self._sent:
+        if ORDERED and self.peer_counters[POSTED] == self._sent:
             opening.write(self._peer_header_slot)
-            self._peer_counters[DELIVERED] = self._sent
+            self.peer_counters[DELIVERED] = self._sent
             self._link.ring()
             return SENT
         data = bytearray(HEADER_BYTES)
@@ -182,11 +176,11 @@ class SharedChannel(Channel):
 
     def isend(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
         self._sent += 1
-        while self._in_flight and self._in_flight[0][0] <= self.peer_counter(COPIED):
+        while self._in_flight and self._in_flight[0][0] <= self.peer_counters[COPIED]:
             self._in_flight.popleft()
         if self.is_lost:
             return SENT
-        is_free = ORDERED and self._peer_counters[POSTED] == self._sent
+        is_free = ORDERED and self.peer_counters[POSTED] == self._sent
         if self._in_place and nbytes > HEADER_BYTES:
             return self._send_in_place(memory, nbytes, is_free)
         if nbytes > MAX_INLINE_BYTES:
@@ -226,5 +220,5 @@ class SharedChannel(Channel):
 
     def _deliver(self, message: memoryview) -> None:
         self._peer_header_slot[:] = message[:HEADER_BYTES]
-        self._peer_counters[DELIVERED] = self._sent
+        self.peer_counters[DELIVERED] = self._sent
         self._link.ring()

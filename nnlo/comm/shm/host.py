@@ -269,17 +269,8 @@ def _credentials(connection: socket.socket) -> tuple[int, ...]:
     return CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size))
 
 
-def channel_name(group: tuple[object, ...], low: int, high: int, tag: int) -> int:
-    """The name of the channel with this tag between two ranks of a group, the same at both ends."""
-    return _hash(group, low, high, tag)
-
-
-def collective_name(group: tuple[object, ...], rank: int) -> int:
-    """The name of a rank's messages for the collectives of a group, the same on all ranks of the group."""
-    return _hash(group, "collectives", rank)
-
-
-def _hash(*parts: object) -> int:
+def inbox_name(*parts: object) -> int:
+    """The name under which notices reach an inbox. Sender and receiver derive it from the same `parts`."""
     return int.from_bytes(blake2b(repr(parts).encode(), digest_size=8).digest(), "little")
 
 

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from nnlo.comm.shm.channel import SharedChannel
-from nnlo.comm.shm.host import GREETING, HostEndpoint, channel_name
+from nnlo.comm.shm.host import GREETING, HostEndpoint, inbox_name
 from nnlo.comm.shm.segments import Bytes
 from nnlo.comm.shm.socket_link import INLINE, NOTICE
 from nnlo.errors import LauncherLost, ProtocolError
@@ -184,12 +184,9 @@ def test_a_closed_endpoint_frees_its_memory() -> None:
 
 def test_names_are_of_a_group_two_ranks_and_a_tag() -> None:
     names = {
-        channel_name(group, low, high, tag)
-        for group in ((), (0, 1))
-        for low, high in ((0, 1), (1, 2))
-        for tag in (1, 2)
+        inbox_name(group, low, high, tag) for group in ((), (0, 1)) for low, high in ((0, 1), (1, 2)) for tag in (1, 2)
     }
-    assert len(names) == 8 and channel_name((), 0, 1, 1) in names
+    assert len(names) == 8 and inbox_name((), 0, 1, 1) in names
     assert torch.iinfo(torch.int64).max * 2 + 1 >= max(names)
 
 

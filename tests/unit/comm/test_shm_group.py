@@ -13,8 +13,7 @@ from torch import Tensor
 
 from nnlo.comm.base import Waitable
 from nnlo.comm.shm import group as shared_group
-from nnlo.comm.shm.collectives import slice_bounds
-from nnlo.comm.shm.group import SharedGroup
+from nnlo.comm.shm.group import SharedGroup, slice_bounds
 from nnlo.comm.shm.host import HostEndpoint
 from nnlo.errors import PeerLost
 

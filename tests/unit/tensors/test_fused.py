@@ -13,7 +13,7 @@ from nnlo.algos.easgd import Easgd, EasgdOptions
 from nnlo.algos.gem import Gem, GemOptions
 from nnlo.algos.vote import BinnedVote, BinnedVoteOptions
 from nnlo.algos.voting import rounded_mean
-from nnlo.comm.shm.collectives import sum_into
+from nnlo.comm.shm.group import sum_into
 from nnlo.compress.levels import LevelSettings, PackedLevels
 from nnlo.optim import OptimizerSpec
 from nnlo.optim.clip import Clip
