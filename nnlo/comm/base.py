@@ -91,6 +91,15 @@ class SendRequest(Waitable):
     """A message that is being sent; once ready, its memory may be written again."""
 
 
+class _CompletedSend(SendRequest):
+    """A send that is complete from the start."""
+
+    ready = True
+
+
+SENT = _CompletedSend()
+
+
 class Channel(Waitable):
     """Messages to and from one peer; ready when one has arrived (or the peer is lost).
 

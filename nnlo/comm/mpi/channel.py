@@ -7,12 +7,11 @@ from typing import Any
 
 from torch import Tensor
 
-from nnlo.comm.base import Channel, SendRequest, SplitChannel, Transport
+from nnlo.comm.base import SENT, Channel, SendRequest, SplitChannel, Transport
 from nnlo.comm.messages import Header
 from nnlo.comm.mpi.large_messages import call_mpi
 from nnlo.comm.mpi.progress import MpiRequest, ProgressEngine
 from nnlo.comm.mpi.segments import WITHDRAWN, MultipartSend, SegmentOutbox
-from nnlo.comm.shm.channel import SENT
 from nnlo.errors import PeerLost, ProtocolError
 from nnlo.tensors.flat import HEADER_BYTES, align_up
 

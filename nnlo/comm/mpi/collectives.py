@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Waitable
+from nnlo.comm.base import Condition, Waitable
 from nnlo.comm.mpi.large_messages import call_mpi, split_for_reduction
 from nnlo.comm.mpi.lifecycle import MPI, loaded_library
 from nnlo.comm.mpi.progress import MpiCollective, ProgressEngine
@@ -90,17 +90,6 @@ def _argument_for(signature: Any) -> Any:
     return MPI.IN_PLACE if signature is None else signature
 
 
-class _AllOf(Waitable):
-    """Ready once all of `sources` are."""
-
-    def __init__(self, sources: Sequence[Waitable]) -> None:
-        self._sources = sources
-
-    @property
-    def ready(self) -> bool:
-        return all(source.ready for source in self._sources)
-
-
 class MpiGroup:
     """The collectives of a communicator: MPI's own in `log`, and those of long vectors in `ring`."""
 
@@ -123,7 +112,10 @@ class MpiGroup:
         dtype = torch.float32 if memory.dtype in _HALF_TYPES else memory.dtype
         if self._goes_direct(memory):
             return self._sum_directly(memory, dtype)
-        return _AllOf([self._sum(piece, dtype) for piece in split_for_reduction(memory, dtype)])
+        sums = [self._sum(piece, dtype) for piece in split_for_reduction(memory, dtype)]
+        result = Condition(lambda: all(part.ready for part in sums))
+        result.wakes = False  # MPI has to be polled
+        return result
 
     def _sum_directly(self, memory: Tensor, dtype: torch.dtype) -> Waitable:
         """Every rank adds all vectors in `dtype`, one by one, so that all get the same bits and -0.0 keeps its sign."""

@@ -7,7 +7,7 @@ The coordinator runs whenever the first worker waits, until it has to wait itsel
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, NoReturn, TypeVar
 
@@ -70,10 +70,6 @@ class HostedCoordinator:
                 self._abort(error)
             self.has_ended = True
         self._random.switch_to(FIRST_WORKER)
-
-    def close(self) -> None:
-        """End it where it waits, so that it closes its files and threads."""
-        self._coroutine.close()
 
 
 class HostingEngine(ProgressEngine):
@@ -179,10 +175,7 @@ class Loopback:
     def __init__(self) -> None:
         self.offers: deque[Any] = deque()
         self.results: deque[Any] = deque()
-        self._pipes: dict[tuple[int, int], _Pipe] = {}
-
-    def pipe(self, receiver: int, tag: int) -> _Pipe:
-        return self._pipes.setdefault((receiver, tag), _Pipe())
+        self.pipes: defaultdict[tuple[int, int], _Pipe] = defaultdict(_Pipe)  # by receiver and tag
 
 
 class JointTransport(Transport):
@@ -213,7 +206,7 @@ class JointTransport(Transport):
 
     def channel(self, peer: int, tag: int, nbytes: int) -> Channel:
         if {self.id, peer} == {COORDINATOR, FIRST_WORKER}:
-            pipes = self._loopback.pipe(self.id, tag), self._loopback.pipe(peer, tag)
+            pipes = self._loopback.pipes[self.id, tag], self._loopback.pipes[peer, tag]
             return LoopbackChannel(self, peer, nbytes, *pipes)
         if COORDINATOR in (self.id, peer):
             return self.workers.channel(max(peer, FIRST_WORKER), tag + COORDINATOR_OFFSET, nbytes)

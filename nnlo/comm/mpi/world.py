@@ -298,9 +298,10 @@ class HostingWorld(MpiWorld):
             if transport.rank > 0:
                 return await main(JointTransport(transport, loopback))
             random = stack.enter_context(RandomStates())
-            coordinator = HostedCoordinator(main(CoordinatorTransport(transport, loopback)), random, self._fail)
+            role = main(CoordinatorTransport(transport, loopback))
+            coordinator = HostedCoordinator(role, random, self._fail)
             if self.outlives_errors:
-                stack.callback(coordinator.close)
+                stack.callback(role.close)  # so that it closes its files and threads
             engine.coordinator = coordinator
             stack.callback(setattr, engine, "coordinator", None)
             has_ended = Condition(lambda: coordinator.has_ended)

@@ -21,7 +21,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Channel, SendRequest, Transport
+from nnlo.comm.base import SENT, Channel, SendRequest, Transport
 from nnlo.comm.messages import Header, Opening
 from nnlo.comm.shm.host import MAX_INLINE_BYTES, MAX_SLEEP_WITH_MPI, HostEndpoint
 from nnlo.comm.shm.segments import Payload
@@ -52,15 +52,6 @@ class SharedSend(SendRequest):
     @property
     def ready(self) -> bool:
         return self._channel.peer_counters[self._counter] >= self._target or self._channel.is_lost
-
-
-class _CompletedSend(SendRequest):
-    """A send that is complete from the start."""
-
-    ready = True
-
-
-SENT = _CompletedSend()
 
 
 class SharedChannel(Channel):

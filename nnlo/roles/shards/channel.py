@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from nnlo.comm import tags
-from nnlo.comm.base import Channel, Segmenting, SendRequest, SplitChannel, Transport, Waitable, WaitFunction
+from nnlo.comm.base import SENT, Channel, Segmenting, SendRequest, SplitChannel, Transport, Waitable, WaitFunction
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.compress.base import SliceableCodec
 from nnlo.errors import PeerLost
@@ -30,12 +30,6 @@ from nnlo.tensors.flat import Arena, align_up
 from nnlo.tensors.missing import MissingFinder, is_missing, mark_present
 from nnlo.tensors.slices import LayoutSlice, cut_parameters
 from nnlo.training.plan.job_plan import JobPlan
-
-
-class _Queued(SendRequest):
-    """Stands for the sends of all slices, which only `ShardedChannel.complete_send` can wait for."""
-
-    ready = True
 
 
 class ShardedChannel(Channel):
@@ -99,7 +93,7 @@ class ShardedChannel(Channel):
         else:
             links = self._links if header.kind is Kind.BYE else [self._lead]
             self._sends += [link.channel.send_header(header) for link in links]
-        return _Queued()
+        return SENT  # only `complete_send` can wait for the sends of all slices
 
     def send_part(self, update: Arena, part: slice) -> list[SendRequest]:
         """Start sending the elements `part` of the next update. All later elements must have been sent."""

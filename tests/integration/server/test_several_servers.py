@@ -13,8 +13,8 @@ import torch
 from torch import Tensor, nn
 
 from nnlo import Algo, Callback, MPIManager
+from nnlo.comm.base import SENT
 from nnlo.comm.costs import Costs, Fault, FaultKind
-from nnlo.comm.shm.channel import SENT
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.optim.module_optimizer import explain_inseparable
