@@ -17,25 +17,12 @@ Memories = Sequence[Sequence[Tensor]]
 
 
 class VirtualRequest(SendRequest):
-    """An operation of a rank that takes virtual time, such as a send; ready once `finish` is called."""
+    """A send of the rank `process`, or its part in a collective; ready once `finish` is called."""
 
-    def __init__(self) -> None:
+    def __init__(self, world: Scheduler, process: VirtualProcess) -> None:
+        self._world = world
+        self.process = process
         self._done = False
-
-    @property
-    def ready(self) -> bool:
-        return self._done
-
-    def finish(self, world: Scheduler, process: VirtualProcess) -> None:
-        self._done = True
-        world.notify(process, self)
-
-
-class CollectivePart(VirtualRequest):
-    """A rank's part in a collective, for which it waits."""
-
-    def __init__(self) -> None:
-        super().__init__()
         self._lost: int | None = None
 
     @property
@@ -44,11 +31,15 @@ class CollectivePart(VirtualRequest):
             raise PeerLost(self._lost)
         return self._done
 
-    def lose(self, peer: int, world: Scheduler, process: VirtualProcess) -> None:
-        """Rank `peer` is lost, so this part can no longer be finished; has no effect if it already is."""
+    def finish(self) -> None:
+        self._done = True
+        self._world.notify(self.process, self)
+
+    def lose(self, peer: int) -> None:
+        """Rank `peer` is lost, so this part of a collective can no longer be finished; no effect if it already is."""
         if not self._done and self._lost is None:
             self._lost = peer
-            world.notify(process, self)
+            self._world.notify(self.process, self)
 
 
 @dataclass
@@ -67,48 +58,45 @@ class VirtualCollective:
     work: Callable[[Memories], None]
     steps: int
     nbytes: float
-    parts: dict[int, tuple[Sequence[Tensor], VirtualProcess, CollectivePart]] = field(default_factory=dict)
+    parts: dict[int, tuple[Sequence[Tensor], VirtualRequest]] = field(default_factory=dict)
     unfinished: int = 0
     is_interrupted: bool = False
 
-    def join(self, process: VirtualProcess, memory: Sequence[Tensor], part: CollectivePart) -> None:
+    def join(self, peer: int, memory: Sequence[Tensor], part: VirtualRequest) -> None:
         """Add a rank to the collective with this `key`. Raises ProtocolError if others have started a different one."""
         shared = self.world.collectives.setdefault(self.key, self)
         assert isinstance(shared, VirtualCollective)
         if self.description != shared.description:
-            raise ProtocolError(f"rank {process.id} starts {self.description} where others start {shared.description}")
-        shared.parts[process.id] = (memory, process, part)
-        shared._advance()
+            raise ProtocolError(f"rank {peer} starts {self.description} where others start {shared.description}")
+        shared.parts[peer] = (memory, part)
+        shared.advance()
 
     def interrupt(self, peer: int) -> None:
         self.is_interrupted |= peer in self.parts and self.unfinished > 0
 
-    def lose(self, peer: int) -> None:
-        self._advance()
-
-    def _advance(self) -> None:
+    def advance(self) -> None:
         """Carry it out once all ranks have joined; if one is known to be lost, the others get PeerLost."""
         world = self.world
         if lost := world.lost.intersection(self.group.peers):
-            for _, process, part in self.parts.values():
-                part.lose(min(lost), world, process)
+            for _, part in self.parts.values():
+                part.lose(min(lost))
         if lost or self.unfinished or len(self.parts) < len(self.group.peers):
             return
         present = [self.parts[peer] for peer in self.group.peers]
         self.unfinished = len(present)
-        self.work([memory for memory, _, _ in present])
+        self.work([memory for memory, _ in present])
         is_local = len({world.host_of[peer] for peer in self.group.peers}) == 1
         bandwidth = world.costs.local_bandwidth if is_local else world.costs.bandwidth
         self.group.busy = max(world.now(), self.group.busy) + self.nbytes / bandwidth  # behind the last collective
         end = self.group.busy + self.steps * (world.costs.local_latency if is_local else world.costs.latency)
-        for _, process, part in present:
-            delay = world.costs.spread and world.costs.spread * process.stream.random()
-            world.at(end + delay, partial(self._finish, process, part))
+        for _, part in present:
+            delay = world.costs.spread and world.costs.spread * part.process.stream.random()
+            world.at(end + delay, partial(self._finish, part))
 
-    def _finish(self, process: VirtualProcess, part: CollectivePart) -> None:
+    def _finish(self, part: VirtualRequest) -> None:
         """Complete a rank's part, unless one of the ranks has died before all were done."""
         if not self.is_interrupted:
-            part.finish(self.world, process)
+            part.finish()
         self.unfinished -= 1
         if not (self.unfinished or self.is_interrupted):
             del self.world.collectives[self.key]

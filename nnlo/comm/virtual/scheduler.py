@@ -115,8 +115,8 @@ class Endpoint(Protocol):
 class PendingCollective(Protocol):
     """A collective that some ranks have started."""
 
-    def lose(self, peer: int) -> None:
-        """Called when a rank is known to be lost."""
+    def advance(self) -> None:
+        """Called when a rank has joined, or is known to be lost."""
 
     def interrupt(self, peer: int) -> None:
         """Called at the moment when a rank dies, which the others notice only later."""
@@ -323,7 +323,7 @@ class Scheduler:
         for group in self.groups.values():
             self._complete_rendezvous(group)
         for collective in list(self.collectives.values()):
-            collective.lose(peer)
+            collective.advance()
 
 
 @dataclass(eq=False)

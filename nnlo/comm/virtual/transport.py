@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -14,7 +14,6 @@ from torch import Tensor
 from nnlo.comm.base import Channel, CollectiveTransport, Doorbell, SendRequest, Task, Transport, Waitable
 from nnlo.comm.messages import Header
 from nnlo.comm.virtual.collectives import (
-    CollectivePart,
     Memories,
     VirtualCollective,
     VirtualRequest,
@@ -42,7 +41,7 @@ class VirtualTransport(CollectiveTransport):
         self.id = process.id
         self.peers = group.peers
         self.prefers_shared_store = world.direct
-        self._queues: dict[str, deque[VirtualTask[Any]]] = {}
+        self.tasks: defaultdict[str, deque[VirtualTask[Any]]] = defaultdict(deque)  # those not ready yet, by name
         self._collectives = 0
 
     def clock(self) -> float:
@@ -80,17 +79,10 @@ class VirtualTransport(CollectiveTransport):
         return result
 
     def offload(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
-        return self._enqueue(VirtualTask(work, name, samples, self), name)
+        return VirtualTask(work, name, samples, self).enqueue()
 
     def offload_steps(self, steps: Generator[int, None, T], name: str, samples: int = 0) -> Task[T]:
-        return self._enqueue(SteppedTask(steps, name, samples, self), name)
-
-    def _enqueue(self, task: VirtualTask[T], name: str) -> Task[T]:
-        queue = self._queues.setdefault(name, deque())
-        queue.append(task)
-        if len(queue) == 1:
-            task.begin(queue)
-        return task
+        return SteppedTask(steps, name, samples, self).enqueue()
 
     async def wait(self, sources: Sequence[Waitable], deadline: float | None = None) -> list[Waitable]:
         return await Wait(sources, deadline)
@@ -121,11 +113,11 @@ class VirtualTransport(CollectiveTransport):
     ) -> Waitable:
         """Start this rank's next collective of the group; see `VirtualCollective`."""
         self._collectives += 1
-        part = CollectivePart()
+        part = VirtualRequest(self.world, self.process)
         description = f"{kind} of {memory[0].numel()} {memory[0].dtype}"
         key = (*self.group.key, self._number, self._collectives)
         collective = VirtualCollective(self.world, key, self.group, description, work, steps, nbytes)
-        self.process.backlog.pay(partial(collective.join, self.process, memory, part))
+        self.process.backlog.pay(partial(collective.join, self.id, memory, part))
         return part
 
     async def all_gather_bytes(self, data: bytes) -> list[bytes]:
@@ -162,11 +154,13 @@ class VirtualTransport(CollectiveTransport):
 class VirtualTask(Task[T]):
     """Background work. It really runs at once, but is ready only after its simulated time on the host's cores."""
 
+    ready = False
+
     def __init__(self, work: Callable[[], T], name: str, samples: int, transport: VirtualTransport) -> None:
         self._name = name
         self._samples = samples
         self._transport = transport
-        self._done = False
+        self._queue = transport.tasks[name]
         self._seconds = transport.world.costs.offload * samples
         self._value: T | None = None
         self._error: Exception | None = None
@@ -175,24 +169,27 @@ class VirtualTask(Task[T]):
         except Exception as error:
             self._error = error
 
-    def begin(self, queue: deque[VirtualTask[Any]]) -> None:
+    def enqueue(self) -> Task[T]:
+        """Begin once the earlier tasks of this name have ended."""
+        self._queue.append(self)
+        if len(self._queue) == 1:
+            self.begin()
+        return self
+
+    def begin(self) -> None:
         self._began = self._transport.trace.now()
         if self._seconds == 0.0:
-            self._end(queue)
+            self._end()
         else:
-            self._transport.process.cpu.run(self._seconds, partial(self._end, queue))
+            self._transport.process.cpu.run(self._seconds, self._end)
 
-    def _end(self, queue: deque[VirtualTask[Any]]) -> None:
-        self._done = True
+    def _end(self) -> None:
+        self.ready = True
         self._transport.trace.add(self._name, self._began, self._samples)
-        queue.popleft()
+        self._queue.popleft()
         self._transport.world.notify(self._transport.process, self)
-        if queue:
-            queue[0].begin(queue)
-
-    @property
-    def ready(self) -> bool:
-        return self._done
+        if self._queue:
+            self._queue[0].begin()
 
     def result(self) -> T:
         if self._error is not None:
@@ -207,11 +204,11 @@ class SteppedTask(VirtualTask[T]):
         super().__init__(lambda: None, name, samples, transport)  # type: ignore[arg-type,return-value]
         self._steps = steps
 
-    def begin(self, queue: deque[VirtualTask[Any]]) -> None:
+    def begin(self) -> None:
         self._began = self._transport.trace.now()
-        self._take_step(queue)
+        self._take_step()
 
-    def _take_step(self, queue: deque[VirtualTask[Any]]) -> None:
+    def _take_step(self) -> None:
         world = self._transport.world
         process = self._transport.process
         world.use_random_states(process)
@@ -224,9 +221,9 @@ class SteppedTask(VirtualTask[T]):
         except Exception as error:
             self._error = error
         else:
-            process.cpu.run(seconds, partial(self._take_step, queue))
+            process.cpu.run(seconds, self._take_step)
             return
-        self._end(queue)
+        self._end()
 
 
 class VirtualDoorbell(Doorbell):
@@ -301,7 +298,6 @@ class VirtualChannel(Channel):
 
         On wall time a long message is not copied: as in shared memory, its send lasts until the receiver has taken it.
         """
-        send = VirtualRequest()
         message = memory[:nbytes]
         if self._transport.is_one_process and nbytes > HUGE:
             until_taken = True
@@ -309,8 +305,8 @@ class VirtualChannel(Channel):
             message = message.clone()
         world = self._transport.world
         process = self._transport.process
-        finish = partial(send.finish, world, process)
-        left, taken = (do_nothing, finish) if until_taken else (finish, do_nothing)
+        send = VirtualRequest(world, process)
+        left, taken = (do_nothing, send.finish) if until_taken else (send.finish, do_nothing)
         world.charge(process, message)
         process.backlog.pay(partial(world.deliver, self._there, process.id, self.peer, message, left, taken))
         return send

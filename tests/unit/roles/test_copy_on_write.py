@@ -14,7 +14,6 @@ from nnlo.comm.costs import Costs
 from nnlo.comm.messages import Header, Kind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.comm.virtual.collectives import VirtualRequest
-from nnlo.comm.virtual.scheduler import VirtualProcess
 from nnlo.comm.virtual.transport import VirtualChannel
 from nnlo.roles.server.send_buffers import CopyOnWriteWeights
 from nnlo.tensors.flat import Arena, Layout
@@ -149,11 +148,11 @@ def test_no_reply_changes_on_its_way(options: dict[str, bool], monkeypatch: pyte
         sent[leaving] = memory[:nbytes], memory[:nbytes].clone()
         return leaving
 
-    def finishing(self: VirtualRequest, world: VirtualWorld, process: VirtualProcess) -> None:
+    def finishing(self: VirtualRequest) -> None:
         there, then = sent.pop(self)
         if not torch.equal(there, then):
             changed.append(self)
-        finish(self, world, process)
+        finish(self)
 
     monkeypatch.setattr(VirtualChannel, "isend", sending)
     monkeypatch.setattr(VirtualRequest, "finish", finishing)
