@@ -64,16 +64,8 @@ def restarts_after_rejection(plan: ExchangePlan, header: Header) -> bool:
 class ReplyQueue:
     """Chooses replies, and holds them until they can be sent: a worker that is out of batches waits for new ones.
 
-    Args:
-        phase: Tells whether replies are to ask for the workers' states, or to stop the workers.
-        scheduler: Assigns batches.
-        store: Sends the payloads.
-        recorder: Counts their bytes.
-        links: The links of the workers that are present; the master keeps this up to date.
-        controller: Has the settings that workers are to follow.
-        control_sender: Sends them.
-
     Attributes:
+        links: The links of the workers that are present; the master keeps this up to date.
         awaiting_reply: The reply that each waiting worker is to get.
         pending_weights: Replies with weights that idle workers get only after the checkpoint under way.
         after_step: The reply to an applied update, if that is the centre weights or a delta.

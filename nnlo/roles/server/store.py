@@ -131,10 +131,7 @@ class ParameterStore(ABC):
 class SharedParameterStore(ParameterStore):
     """A worker's access to centre weights in shared memory. Steps need the lock.
 
-    Args:
-        arena: The shared weights and buffers.
-        init: What the algorithm builds its master's state from.
-        vectors: Where the update of each worker lies that this one may have to apply, by peer id.
+    `vectors` has, by peer id, where the update of each worker lies that this one may have to apply.
     """
 
     def __init__(
@@ -170,8 +167,6 @@ class MasterStore(ParameterStore):
     """The master's store: it also decodes updates, encodes and sends replies, and is saved in checkpoints.
 
     Args:
-        wire: The layout of updates and replies.
-        init: What the algorithm builds its state from.
         allocate: Allocates memory to send from.
         shared_weights: The memory of the centre weights, if workers share it.
         device: Where the weights are stepped (--master-gpu). Updates are decoded and replies encoded there, so only
@@ -244,12 +239,7 @@ class MasterStore(ParameterStore):
     def apply(self, updates: Sequence[ReceivedUpdate], workers: int, replies: int) -> SendBuffer | None:
         """Take a `step`, and prepare its reply. Call `finish_step` before the centre weights are read.
 
-        Args:
-            workers: The number of workers in the job.
-            replies: The number of workers that get the reply.
-
-        Returns:
-            The reply, for `send_buffer`; None if that is the centre weights.
+        Returns the reply for `send_buffer`, reserved for so many `replies`; None if that is the centre weights.
         """
         before = None
         if self._plan.replies_before_step:
