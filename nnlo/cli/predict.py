@@ -151,7 +151,7 @@ def _choose_reader(
         return configure_reader(reader, options, rank == 0)
     data = build_options(DataArguments, *layers)
     reading = build_options(DataLoadingArguments, options)
-    features = choose_dataset("features", data.features_name, source.features, options)
+    features = choose_dataset("features", data.features_name, source.call(source.get_features), options)
     return H5Data(
         data.batch,
         features,

@@ -225,9 +225,8 @@ class Fetcher:
 
     def note_drawn_part(self, part: Any, samples: int) -> None:
         """Record a local batch of `Run.split`, whose lists no loader has stacked, for later gathers."""
-        batches = self.gathered_lists.batches
-        batches.stacks = False
-        batches.note(part, samples)
+        self.gathered_lists.stacks = False
+        self.gathered_lists.note_batch(part, samples)
         self._watch_time_axis(part, samples)
 
     def _watch_time_axis(self, part: Any, rows: int) -> None:
@@ -461,8 +460,8 @@ class Fetcher:
                 batch = self._upload(batch, iterator)
                 entry = iterator.source.last_batch = self._iterators.append(iterator.queue, batch, metadata)
                 entry.yielded = batch if iterator.source.trains is not False and torch.is_grad_enabled() else None
-                self.gathered_lists.batches.stacks = iterator.source.stacks
-                self.gathered_lists.batches.note(batch, entry.size)
+                self.gathered_lists.stacks = iterator.source.stacks
+                self.gathered_lists.note_batch(batch, entry.size)
                 if metadata.micro_batches:
                     micro_batches = CollatedMicroBatches(metadata.micro_batches, metadata.micro_rows)
                     entry.collate = partial(self._upload, micro_batches, iterator)

@@ -39,7 +39,7 @@ from nnlo.model.inspect.old_views import OLD_VIEW_FAULT, OldViews
 from nnlo.model.inspect.state import SavedState, list_declared
 from nnlo.model.local_state import LocalState
 from nnlo.model.manual.trial import TrialStep
-from nnlo.model.sync_norm import SyncNorms, list_norms
+from nnlo.model.sync_norm.layers import SyncNorms, list_norms
 from nnlo.observer import Feature, Observer
 from nnlo.optim import OptimizerSpec, groups_of
 from nnlo.optim.flat_optimizer import can_share_state, state_bytes

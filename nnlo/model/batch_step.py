@@ -109,9 +109,9 @@ class StepResult(NamedTuple):
         return result
 
 
-def widen_16_bits(tensor: Tensor) -> Tensor:
-    """The tensor in float32 if it has floats of 16 bits; else the tensor itself."""
-    return tensor.float() if tensor.dtype in (torch.float16, torch.bfloat16) else tensor
+def widen_16_bits(value: Any) -> Any:
+    """A tensor of 16-bit floats in float32; any other tensor or number as it is."""
+    return value.float() if isinstance(value, Tensor) and value.dtype in (torch.float16, torch.bfloat16) else value
 
 
 class MicroBatching(Protocol):

@@ -104,7 +104,7 @@ class ModelPytorch(ModelBuilder):
         self.model_metrics = self.model_metrics or self.source.metrics
         self.draw_samples = self.draw_samples or self.source.draw
         if self.export_inputs is None:
-            self.export_inputs = self.source.export_inputs
+            self.export_inputs = getattr(self.source.build, "export_inputs", None)
         for hook in HOOKS:
             if getattr(self, hook) is None:  # a method of a subclass wins over the file
                 setattr(self, hook, getattr(self.source, hook))
@@ -120,7 +120,7 @@ class ModelPytorch(ModelBuilder):
         return model
 
     def param_groups(self, model: nn.Module) -> Iterable[Mapping[str, Any]] | None:
-        groups: Iterable[Mapping[str, Any]] | None = self.source.param_groups(model)
+        groups: Iterable[Mapping[str, Any]] | None = self.source.call(self.source.get_groups, model)
         return groups
 
 

@@ -67,11 +67,6 @@ class BatchGradient:
         if isinstance(self._step, ScaledStep):
             self._step.add_up = add_up
 
-    @property
-    def missing(self) -> list[int]:
-        """The offsets of the parameters that the last call has left without a gradient."""
-        return self.gradients.missing
-
     def state_dict(self) -> dict[str, Any] | None:
         """The state of the loss scaling that float16 needs; None without it."""
         return self._step.state_dict() if isinstance(self._step, ScaledStep) else None

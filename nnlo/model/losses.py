@@ -36,6 +36,8 @@ from nnlo.model.user_code import load_function, user_code
 from nnlo.registry import Registry, closest_names
 from nnlo.runtime.forks import EndForks
 
+_Function = Callable[..., Tensor]
+
 
 class _DefaultLossName(str):
     """A name that the user has not given, so that the loss of a model or of a step may take its place."""
@@ -63,11 +65,11 @@ class Loss:
     """
 
     name: str
-    function: Callable[..., Tensor]
+    function: _Function
     labels: LabelRule | None
     classifies: bool = False
     threshold: float = 0.0
-    unreduced: Callable[..., Tensor] | None = None
+    unreduced: _Function | None = None
     step: BatchStep = field(default_factory=BatchStep)
 
     def __call__(self, output: Tensors, target: Tensors) -> Tensor:
@@ -129,35 +131,9 @@ _CLASSES = ClassLabels()
 _DEFAULT_CLASSES = DefaultLossLabels()
 _ELEMENTS = ElementLabels()
 _ROWS = ElementLabels(rows=True)
+_PROBABILITIES = ProbabilityLabels("binary_crossentropy")
 
 
-def _register(
-    name: str, labels: LabelRule, *aliases: str, classifies: bool = False
-) -> Callable[..., Callable[..., Tensor]]:
-    def decorate(function: Callable[..., Tensor]) -> Callable[..., Tensor]:
-        unreduced = partial(function, reduction="none")
-        loss = Loss(name, function, labels, classifies, _threshold(labels, classifies), unreduced)
-        LOSSES.register(name, loss, aliases)
-        return function
-
-    return decorate
-
-
-def _threshold(labels: LabelRule, classifies: bool) -> float:
-    """The decision threshold of a single output: 0.5 if a regression loss fits the labels 0 and 1; 0 for logits."""
-    return 0.5 if labels is _ELEMENTS and not classifies else 0.0
-
-
-_register("mean_squared_error", _ELEMENTS, "mse")(F.mse_loss)
-_register("mean_absolute_error", _ELEMENTS, "mae")(F.l1_loss)
-_register("huber", _ELEMENTS)(F.huber_loss)
-_register("binary_crossentropy", ProbabilityLabels("binary_crossentropy"), classifies=True)(
-    F.binary_cross_entropy_with_logits
-)
-
-
-@_register("sparse_categorical_crossentropy", _INDICES, classifies=True)
-@_register("categorical_crossentropy", _CLASSES, classifies=True)
 def _categorical_crossentropy(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
     """Cross entropy of logits."""
     try:
@@ -169,39 +145,32 @@ def _categorical_crossentropy(output: Tensor, target: Tensor, reduction: str = "
         ) from None
 
 
-@_register("mean_absolute_percentage_error", _ELEMENTS, "mape")
 def _percentage_error(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
     return 100.0 * _reduce((target - output).abs() / target.abs().clamp_min(_EPSILON), reduction)
 
 
-@_register("mean_squared_logarithmic_error", _ELEMENTS, "msle")
 def _logarithmic_error(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
     return F.mse_loss(output.clamp_min(_EPSILON).log1p(), target.clamp_min(_EPSILON).log1p(), reduction=reduction)
 
 
-@_register("log_cosh", _ELEMENTS, "logcosh")
 def _log_cosh(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
     error = output - target
     return _reduce(error + F.softplus(-2.0 * error), reduction) - math.log(2.0)
 
 
-@_register("poisson", _ELEMENTS)
 def _poisson(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
     return _reduce(output - target * (output + _EPSILON).log(), reduction)
 
 
-@_register("hinge", _ELEMENTS, classifies=True)
 def _hinge(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
     """Labels -1 and 1, or 0 and 1."""
     return _reduce(_margins(output, target), reduction)
 
 
-@_register("squared_hinge", _ELEMENTS, classifies=True)
 def _squared_hinge(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
     return _reduce(_margins(output, target).square(), reduction)
 
 
-@_register("kl_divergence", _ROWS, "kullback_leibler_divergence", "kld", classifies=True)
 def _kl_divergence(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
     """KL(labels || softmax(output)), along the last axis."""
     if reduction == "none":
@@ -210,7 +179,6 @@ def _kl_divergence(output: Tensor, target: Tensor, reduction: str = "mean") -> T
     return total * (output.shape[-1] / output.numel())
 
 
-@_register("cosine_similarity", _ROWS)
 def _cosine(output: Tensor, target: Tensor, reduction: str = "mean") -> Tensor:
     """The negative cosine similarity along the last axis: -1 is best."""
     return -_reduce(F.cosine_similarity(output, target, dim=-1).unsqueeze(-1), reduction)
@@ -248,10 +216,35 @@ def _unreduced_kl_div(output: Tensor, target: Tensor) -> Tensor:
     return F.kl_div(output, target, reduction="none") * output[0].numel()
 
 
+def _threshold(labels: LabelRule, classifies: bool) -> float:
+    """The decision threshold of a single output: 0.5 if a regression loss fits the labels 0 and 1; 0 for logits."""
+    return 0.5 if labels is _ELEMENTS and not classifies else 0.0
+
+
+def _register(name: str, function: _Function, labels: LabelRule, *aliases: str, classifies: bool = False) -> None:
+    unreduced = partial(function, reduction="none")
+    LOSSES.register(name, Loss(name, function, labels, classifies, _threshold(labels, classifies), unreduced), aliases)
+
+
+_register("mean_squared_error", F.mse_loss, _ELEMENTS, "mse")
+_register("mean_absolute_error", F.l1_loss, _ELEMENTS, "mae")
+_register("huber", F.huber_loss, _ELEMENTS)
+_register("binary_crossentropy", F.binary_cross_entropy_with_logits, _PROBABILITIES, classifies=True)
+_register("categorical_crossentropy", _categorical_crossentropy, _CLASSES, classifies=True)
+_register("sparse_categorical_crossentropy", _categorical_crossentropy, _INDICES, classifies=True)
+_register("mean_absolute_percentage_error", _percentage_error, _ELEMENTS, "mape")
+_register("mean_squared_logarithmic_error", _logarithmic_error, _ELEMENTS, "msle")
+_register("log_cosh", _log_cosh, _ELEMENTS, "logcosh")
+_register("poisson", _poisson, _ELEMENTS)
+_register("hinge", _hinge, _ELEMENTS, classifies=True)
+_register("squared_hinge", _squared_hinge, _ELEMENTS, classifies=True)
+_register("kl_divergence", _kl_divergence, _ROWS, "kullback_leibler_divergence", "kld", classifies=True)
+_register("cosine_similarity", _cosine, _ROWS)
+
 #: Functions that are used in place of a class of torch.
 _REPLACEMENTS = {"BCELoss": _probability_crossentropy, "SoftMarginLoss": _soft_margin}
 #: Functions that are used in place of a class of torch with reduction="none", where that is not a value for each label.
-_UNREDUCED: dict[str, Callable[..., Tensor]] = {
+_UNREDUCED: dict[str, _Function] = {
     "KLDivLoss": _unreduced_kl_div,
     "MultiLabelSoftMarginLoss": partial(F.binary_cross_entropy_with_logits, reduction="none"),
     **{name: partial(function, reduction="none") for name, function in _REPLACEMENTS.items()},
@@ -353,13 +346,13 @@ def get_loss(spec: str | Callable[..., Any] | None) -> Loss:
 class _KerasLoss:
     """A loss of Keras, which takes the labels first, and as a function gives a value for each sample."""
 
-    function: Callable[..., Tensor]
+    function: _Function
 
     def __call__(self, output: Tensors, target: Tensors) -> Tensor:
         return torch.stack([self.function(labels, one).mean() for one, labels in pair_outputs(output, target)]).sum()
 
 
-def find_keras_loss(loss: Loss) -> Callable[..., Tensor] | None:
+def find_keras_loss(loss: Loss) -> _Function | None:
     """The function or object of Keras that `loss` was made from, if any."""
     return loss.function.function if isinstance(loss.function, _KerasLoss) else None
 
@@ -375,7 +368,7 @@ def is_library_loss(function: object) -> bool:
     return str(getattr(function, "__module__", "")).startswith(("torch.nn.", "keras."))
 
 
-def _from_function(name: str, function: Callable[..., Tensor]) -> Loss:
+def _from_function(name: str, function: _Function) -> Loss:
     """A user's function, which gets output and labels unchanged; one of torch's own can only mean the logits."""
     if is_keras(function, "Loss") or str(getattr(function, "__module__", "")).startswith("keras."):
         return Loss(name, _KerasLoss(function), None)

@@ -151,9 +151,7 @@ class RegressionMetric(CustomMetric):
 class DatasetMetric(Metric):
     """A metric that is no mean over samples, such as AUC. `function` makes its `ClassScore`."""
 
-    @property
-    def scores_classes(self) -> bool:
-        return True
+    scores_classes = True
 
     def needs_threshold(self, output: Tensors) -> bool:
         return True
@@ -179,9 +177,7 @@ class ClassificationMetric(DatasetMetric):
 class ObjectMetric(DatasetMetric):
     """A user's object with `update(all outputs, all labels)`, `compute()` and `reset()`. Only copies are used."""
 
-    @property
-    def scores_classes(self) -> bool:
-        return False
+    scores_classes = False
 
     def needs_threshold(self, output: Tensors) -> bool:
         return False
@@ -318,7 +314,13 @@ def _expand(name: str | None, spec: Any, position: int) -> list[Metric]:
     if isinstance(spec, str) and ":" not in spec:
         metric = METRICS[spec]
         return [metric if name is None else replace(metric, name=name)]
-    target = _load(spec) if isinstance(spec, str) else _instantiate(spec, f"metric {position}")
+    if isinstance(spec, str):  # 'package.module:callable' or 'file.py:callable'
+        what = f"metric '{spec}'"
+        if spec.startswith("val_"):
+            raise OptionsError(f"{what}: val_ is for validation metrics: rename it, or give ./{spec}")
+        target = _instantiate(load_object(spec, what, "callable", fits=_is_metric), what)
+    else:
+        target = _instantiate(spec, f"metric {position}")
     if _is_accumulator(target) and hasattr(target, "items"):
         prefix = "" if name is None else f"{name}_"
         return [_wrap(prefix + key, member) for key, member in target.items()]
@@ -333,14 +335,6 @@ def _is_accumulator(target: object) -> bool:
 
 def _is_metric(target: object) -> bool:
     return callable(target) or _is_accumulator(target)
-
-
-def _load(spec: str) -> Any:
-    """What 'package.module:callable' or 'file.py:callable' names."""
-    what = f"metric '{spec}'"
-    if spec.startswith("val_"):
-        raise OptionsError(f"{what}: val_ is for validation metrics: rename it, or give ./{spec}")
-    return _instantiate(load_object(spec, what, "callable", fits=_is_metric), what)
 
 
 def _instantiate(target: Any, what: str) -> Any:

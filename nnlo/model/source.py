@@ -30,12 +30,8 @@ class ModelSource(ModelSpec):
     `figure_of_merit`, `draw`, `output_params`, `export_inputs` and `describe_output`.
 
     Args:
-        module: the imported file.
         name: the model's name, unless the file has `get_name()`.
         what: what messages call the file.
-
-    Raises:
-        OptionsError: if the module lacks get_model, or its name is invalid.
     """
 
     def __init__(self, module: ModuleType, name: str, what: str) -> None:

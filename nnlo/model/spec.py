@@ -23,7 +23,7 @@ HOOKS = ("training_step", "validation_step", "get_optimizer", "get_scheduler")
 
 @dataclass(eq=False)
 class ModelSpec:
-    """The user's functions that build a model, find its data and train it. None is called before it is needed.
+    """The user's functions that build a model, find its data and train it. `call` runs one, once it is needed.
 
     Attributes:
         name: The model's name, with which the names of a run's files begin.
@@ -37,11 +37,11 @@ class ModelSpec:
         get_params: Returns the arguments of `build` that suit the HDF5 datasets of features and labels.
         metrics: The model's own metrics, in any form that `Algo` takes.
         draw: Draws the trained model's samples; see `ModelBuilder.draw_samples`.
+        get_train: Returns the list of training files, as `get_val` does for validation.
+        get_features: Returns a dataset's name, or (name, adaptor), as `get_labels` does.
+        get_groups: Returns the optimizer's parameter groups for a model.
         predict_step: `(model, features)` returns what --predict writes, in place of a call of the model.
         variables: The global variables of the model file; None without a file.
-
-    Raises:
-        OptionsError: If a hook is not a function.
     """
 
     name: str
@@ -176,35 +176,10 @@ class ModelSpec:
         """Those of `params` that the weights depend on."""
         return {name: value for name, value in params.items() if name not in self.output_params}
 
-    @property
-    def export_inputs(self) -> Any:
-        """get_model.export_inputs: the arguments to trace a model with, or a function of the model; else None."""
-        return getattr(self.build, "export_inputs", None)
-
     def describe_output(self, model: nn.Module) -> str | None:
         """What get_model.describe_output says that a call of `model` runs, for the log; None if it says nothing."""
         description: str | None = self.call(getattr(self.build, "describe_output", None), model)
         return description
-
-    @property
-    def train_list(self) -> Any:
-        """What get_train() returns: the list of training files; None where the model names none."""
-        return self.call(self.get_train)
-
-    @property
-    def val_list(self) -> Any:
-        """What get_val() returns: the list of validation files; None where the model names none."""
-        return self.call(self.get_val)
-
-    @property
-    def features(self) -> Any:
-        """What get_features() returns: a dataset's name, or (name, adaptor); None where the model names none."""
-        return self.call(self.get_features)
-
-    @property
-    def labels(self) -> Any:
-        """What get_labels() returns: a dataset's name, or (name, adaptor); None where the model names none."""
-        return self.call(self.get_labels)
 
     @cached_property
     def datasets(self) -> tuple[Any, Any]:
@@ -221,10 +196,6 @@ class ModelSpec:
                 "inputs and labels, give (x, y) as the training data"
             )
         return train, val
-
-    def param_groups(self, model: nn.Module) -> Any:
-        """The optimizer's parameter groups for `model`; None if there are none."""
-        return self.call(self.get_groups, model)
 
 
 def _is_array(part: Any) -> bool:

@@ -33,7 +33,6 @@ class GradientStep:
 
     Args:
         loss: the loss, with the step that runs the model.
-        metrics: the metrics that are summed along with it.
         amp: the 16-bit type for mixed precision; the loss is computed in full precision even then.
         differentiate: runs the backward pass of a loss.
 

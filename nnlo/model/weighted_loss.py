@@ -35,6 +35,8 @@ class OutputScale(NamedTuple):
 class WeightedLoss(Loss, ABC):
     """A loss that measures itself and the metrics with weights, for a model with so many `outputs`."""
 
+    reduction = LossReduction.MEAN
+
     def __init__(self, unweighted: Loss, outputs: int = 1) -> None:
         super().__init__(**{**vars(unweighted), "unreduced": None})
         self.unweighted = unweighted
@@ -42,10 +44,6 @@ class WeightedLoss(Loss, ABC):
 
     def __call__(self, output: Tensors, target: Tensors) -> Tensor:
         return self.measure(output, target, ())[0]
-
-    @property
-    def reduction(self) -> LossReduction:
-        return LossReduction.MEAN
 
     def sum_names(self, metric_names: tuple[str, ...]) -> tuple[str, ...]:
         return weighted_sum_names(metric_names, self._outputs)
@@ -147,10 +145,7 @@ class ModuleWeightedLoss(WeightedLoss):
     """
 
     function: nn.CrossEntropyLoss | nn.NLLLoss
-
-    @property
-    def weighs_batches(self) -> bool:
-        return True
+    weighs_batches = True
 
     @property
     def has_weightless_terms(self) -> bool:

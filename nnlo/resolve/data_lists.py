@@ -30,10 +30,10 @@ def find_data_lists(data: DataArguments, source: ModelSpec, splits: bool, evalua
         evaluates: Whether the run only evaluates, and so needs no training list.
     """
     if data.data is None:
-        train = data.train_data or source.train_list
+        train = data.train_data or source.call(source.get_train)
         val: Any = data.val_data or None
         if not (val or splits):
-            val = source.val_list
+            val = source.call(source.get_val)
         if train is not None or (evaluates and val is not None):
             return train, val, {}
         if val is not None:

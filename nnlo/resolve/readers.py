@@ -98,7 +98,7 @@ def find_datasets(
     training = _with_files(train, train_files)
     if splits and data.val_data is None:
         return training, DataPart()
-    val_files = data.val_data or (val if names_files(val) else list_own_files(val) or source.val_list)
+    val_files = data.val_data or (val if names_files(val) else list_own_files(val) or source.call(source.get_val))
     if reads_files(val, val_files):
         return training, _with_files(val, val_files)
     if val is None or data.val_data or names_files(val):

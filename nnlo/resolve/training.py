@@ -521,8 +521,8 @@ def make_data(data: DataArguments, reading: DataLoadingArguments, source: ModelS
     """The reader of the files."""
     return H5Data(
         data.batch,
-        choose_dataset("features", data.features_name, source.features, user_options),
-        choose_dataset("labels", data.labels_name, source.labels, user_options),
+        choose_dataset("features", data.features_name, source.call(source.get_features), user_options),
+        choose_dataset("labels", data.labels_name, source.call(source.get_labels), user_options),
         reading.preload_data,
         cache=reading.cache_data,
         copy_command=reading.copy_command,

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from nnlo.tensors.loss_modules import is_of_loss
 from nnlo.tensors.named import are_identical, find_root, uncompiled
-from nnlo.tensors.structure import list_arrays, map_tensors
+from nnlo.tensors.structure import list_held_tensors, map_tensors
 from nnlo.torch_compat import MODULE_INTERNALS, own_modules
 
 #: Precedes the path of an attribute among the extra entries.
@@ -129,8 +129,3 @@ def write_attributes(model: nn.Module, entries: Mapping[str, Any]) -> dict[str, 
                 table[name] = value
                 _FOLLOWED.setdefault(model, _Followed()).paths.setdefault(path, not is_of_loss(path))
     return others
-
-
-def list_held_tensors(value: Any) -> list[Tensor]:
-    """The tensor that an attribute is, or those in its lists, tuples and dicts."""
-    return [array for array in list_arrays(value) if isinstance(array, Tensor)]

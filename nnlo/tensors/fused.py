@@ -10,33 +10,28 @@ AVX2, torch does it all.
 
 from __future__ import annotations
 
-import ctypes
 import platform
 from collections.abc import Mapping, Sequence
+from ctypes import CDLL, Array, c_float, c_int, c_size_t, c_void_p
 from importlib.util import find_spec
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, float32, int8, uint8
 
 #: What setup.py compiles. If a loop's arguments change, so must the number: what was compiled before is not used then.
 MODULE = "nnlo.tensors._fused4"
-_FLOAT32 = torch.float32
-_INT8 = torch.int8
-_UINT8 = torch.uint8
-_C_FLOAT = ctypes.c_float
-_C_INT = ctypes.c_int
 #: For each loop, the types of its vectors and those of the numbers that follow them.
 LOOPS: Mapping[str, tuple[Sequence[torch.dtype], Sequence[Any]]] = {
-    "elastic": ([_FLOAT32] * 2, [_C_FLOAT]),
-    "gem": ([_FLOAT32] * 5, [*[_C_FLOAT] * 4, _C_INT, _C_INT]),
-    "bin": ([_INT8, *[_FLOAT32] * 3], [_C_FLOAT] * 3),
-    "pack": ([_INT8, _UINT8], [_C_INT] * 3),
-    "unpack": ([_FLOAT32, _UINT8], [_C_INT] * 3),
-    "unpack_small": ([_INT8, _UINT8], [_C_INT] * 3),
-    "mean": ([_INT8], [ctypes.c_void_p, ctypes.c_size_t, _C_FLOAT]),
-    "descend": ([_FLOAT32, _INT8], [_C_FLOAT]),
-    "average": ([_FLOAT32, _FLOAT32], [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t, _C_FLOAT]),
+    "elastic": ([float32] * 2, [c_float]),
+    "gem": ([float32] * 5, [*[c_float] * 4, c_int, c_int]),
+    "bin": ([int8, *[float32] * 3], [c_float] * 3),
+    "pack": ([int8, uint8], [c_int] * 3),
+    "unpack": ([float32, uint8], [c_int] * 3),
+    "unpack_small": ([int8, uint8], [c_int] * 3),
+    "mean": ([int8], [c_void_p, c_size_t, c_float]),
+    "descend": ([float32, int8], [c_float]),
+    "average": ([float32, float32], [c_void_p, c_void_p, c_size_t, c_float]),
 }
 
 
@@ -45,16 +40,16 @@ def is_supported() -> bool:
     return platform.machine() == "x86_64" and torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")
 
 
-def _load_library() -> ctypes.CDLL | None:
+def _load_library() -> CDLL | None:
     """The compiled loops, if there are any that can be used."""
     spec = find_spec(MODULE)
     if spec is None or spec.origin is None or not is_supported():
         return None
     try:
-        library = ctypes.CDLL(spec.origin)
+        library = CDLL(spec.origin)
         for name, (vectors, numbers) in LOOPS.items():
             loop = getattr(library, name)
-            loop.argtypes = [ctypes.c_size_t, *[ctypes.c_void_p] * len(vectors), *numbers]
+            loop.argtypes = [c_size_t, *[c_void_p] * len(vectors), *numbers]
             loop.restype = None
     except (OSError, AttributeError):
         return None
@@ -78,11 +73,11 @@ def run_fused(name: str, vectors: Sequence[Tensor], *numbers: Any) -> bool:
     return True
 
 
-def pointer_array(vectors: Sequence[Tensor]) -> ctypes.Array[ctypes.c_void_p]:
+def pointer_array(vectors: Sequence[Tensor]) -> Array[c_void_p]:
     """The addresses of any number of vectors, for a loop that takes them as one argument."""
-    return (ctypes.c_void_p * len(vectors))(*(vector.data_ptr() for vector in vectors))
+    return (c_void_p * len(vectors))(*(vector.data_ptr() for vector in vectors))
 
 
-def float_array(values: Sequence[float]) -> ctypes.Array[ctypes.c_float]:
+def float_array(values: Sequence[float]) -> Array[c_float]:
     """Any number of floats, for a loop that takes them as one argument."""
-    return (_C_FLOAT * len(values))(*values)
+    return (c_float * len(values))(*values)

@@ -29,9 +29,7 @@ SAFE_TORCH = "2.10"
 class PickledEntry:
     """An entry of a `state_dict` that `torch.load(weights_only=False)` unpickles, and `read_pt` leaves as bytes.
 
-    Attributes:
-        content: The pickle.
-        is_trusted: Whether this process has made the pickle, and so may load it.
+    The pickle `is_trusted`, and may be loaded, if this process has made it.
     """
 
     content: bytes

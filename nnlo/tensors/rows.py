@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from nnlo.tensors.named import view_bytes
-from nnlo.tensors.structure import map_tensors
+from nnlo.tensors.structure import list_held_tensors
 
 #: Each tensor in a message begins at a multiple of this, so that it can be viewed as any type.
 _ALIGNMENT = 16
@@ -25,9 +25,7 @@ Bytes: TypeAlias = NDArray[np.uint8]
 
 def list_rows(value: Any) -> list[Tensor]:
     """The tensors in any structure that have rows, in order. Scalars and other objects belong to no row."""
-    tensors: list[Tensor] = []
-    map_tensors(value, tensors.append)
-    return [tensor for tensor in tensors if tensor.dim()]
+    return [tensor for tensor in list_held_tensors(value) if tensor.dim()]
 
 
 def digest_rows(tensors: Sequence[Tensor]) -> int:

@@ -186,15 +186,15 @@ def list_arrays(batch: Any) -> list[Any]:
     return _list_leaves(batch, is_array)
 
 
+def list_held_tensors(value: Any) -> list[Tensor]:
+    """The tensors in a value of any structure, in order."""
+    return _list_leaves(value, lambda part: isinstance(part, Tensor))
+
+
 def _list_leaves(batch: Any, is_leaf: Callable[[Any], bool]) -> list[Any]:
-    leaves: list[Any] = []
-
-    def collect(leaf: Any) -> Any:
-        leaves.append(leaf)
-        return leaf
-
-    map_leaves(batch, is_leaf, collect)
-    return leaves
+    if is_leaf(batch):
+        return [batch]
+    return [leaf for child in list_children(batch) or () for leaf in _list_leaves(child, is_leaf)]
 
 
 def count_samples(batch: Any) -> int:
@@ -239,7 +239,7 @@ def copy_trial_batch(batch: Any) -> Any:
 
 def isolate_batch(batch: Any) -> Any:
     """The batch with `isolate` applied to its tensors; the batch itself if no tensor requires a gradient."""
-    if any(isinstance(array, Tensor) and array.requires_grad for array in list_arrays(batch)):
+    if any(tensor.requires_grad for tensor in list_held_tensors(batch)):
         return map_tensors(batch, isolate)
     return batch
 

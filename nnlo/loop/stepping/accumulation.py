@@ -27,10 +27,11 @@ from nnlo.model.micro_batches.accumulation import Accumulation, average
 from nnlo.model.micro_batches.attempts import run_uncut
 from nnlo.model.micro_batches.merged import join_rows
 from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass, Recut, is_checked
-from nnlo.model.micro_batches.state import ModelState, list_buffer_names
+from nnlo.model.micro_batches.state import ModelState
 from nnlo.observer import Observer
 from nnlo.runtime.rng import RngState
 from nnlo.tensors.gather.joining import Joined
+from nnlo.tensors.named import named_buffers
 from nnlo.tensors.rows import list_rows
 from nnlo.tensors.structure import count_samples, list_arrays, map_tensors
 
@@ -93,7 +94,7 @@ class Accumulator:
         worker = collectives.driver.worker
         self._cutter = BatchCutter(self._iterators, self._most, collectives.progress.warnings.warn)
         warns = worker.rank == (worker.world_size - 1 if self._is_fixed else 0)  # the one with the most micro-batches
-        names = list_buffer_names if objects.distributed.is_sharded else None  # FSDP itself writes to its parameters
+        names = named_buffers if objects.distributed.is_sharded else None  # FSDP itself writes to its parameters
         self._state = ModelState(lambda: objects.modules, names, self._warn if warns else None)
         self._lists = collectives.fetcher.gathered_lists
         self._batches = 0

@@ -35,9 +35,9 @@ from nnlo.model.replica import batch_on_device
 from nnlo.model.step import eval_without_grad
 from nnlo.model.user_code import user_code
 from nnlo.runtime.rng import RngState, isolated_rng
-from nnlo.storage.io.example_call import ExampleCall, copy_to_host, list_tensors
+from nnlo.storage.io.example_call import ExampleCall, copy_to_host
 from nnlo.storage.io.export import INPUTS_ADVICE
-from nnlo.tensors.structure import LABEL_NAMES, copy_trial_batch, list_non_tensors, map_tensors
+from nnlo.tensors.structure import LABEL_NAMES, copy_trial_batch, list_held_tensors, list_non_tensors, map_tensors
 from nnlo.training.plan.job_plan import JobPlan
 
 
@@ -47,7 +47,7 @@ class _Arguments(NamedTuple):
 
     @property
     def shapes(self) -> list[tuple[torch.Size, torch.dtype]]:
-        return [(tensor.shape, tensor.dtype) for tensor in list_tensors(self)]
+        return [(tensor.shape, tensor.dtype) for tensor in list_held_tensors(self)]
 
 
 class _ModelHasRun(BaseException):
@@ -91,7 +91,7 @@ def observe_call(job: JobPlan, module: nn.Module, batch: Batch, validates: bool 
 
 
 def _has_rows(call: _Arguments) -> bool:
-    lengths = [len(tensor) for tensor in list_tensors(call) if tensor.ndim]
+    lengths = [len(tensor) for tensor in list_held_tensors(call) if tensor.ndim]
     return bool(lengths and lengths[0])
 
 
@@ -119,12 +119,12 @@ def _read_batch(job: JobPlan, module: nn.Module, batch: Batch) -> _Arguments | N
 
 def _compare(module: nn.Module, few: _Arguments, twice: _Arguments) -> ExampleCall | None:
     """The example from the calls for some samples and for twice as many; None if these show no axis of the batch."""
-    small, large = list_tensors(few), list_tensors(twice)
+    small, large = list_held_tensors(few), list_held_tensors(twice)
     if [tensor.ndim for tensor in small] != [tensor.ndim for tensor in large]:
         return None
     others = name_arguments(module, *twice)
     for name, value in name_arguments(module, *few).items():
-        if not list_tensors(value) and not _is_same_constant(value, others.get(name)):
+        if not list_held_tensors(value) and not _is_same_constant(value, others.get(name)):
             raise OptionsError(
                 f"--export: the step gives forward() a value for '{name}' that changes with the batch and is no "
                 f"tensor, so an export would fix it: pass a tensor, or {INPUTS_ADVICE}"
@@ -137,7 +137,7 @@ def _compare(module: nn.Module, few: _Arguments, twice: _Arguments) -> ExampleCa
     if not sizes:
         return None
     args, kwargs = copy_to_host(few if min(sizes) > 1 else twice)  # the exporters treat a size of one as a constant
-    return ExampleCall(args, kwargs, dict(zip(list_tensors((args, kwargs)), axes, strict=True)))
+    return ExampleCall(args, kwargs, dict(zip(list_held_tensors((args, kwargs)), axes, strict=True)))
 
 
 def _is_same_constant(one: Any, other: Any) -> bool:
@@ -188,7 +188,7 @@ class _StepWatcher:
         """The calls with the batch's inputs, and with as many of its arrays in a row as `forward` requires."""
         if call := _read_batch(self._job, self._module, batch):
             yield call
-        tensors = list_tensors((batch.x, batch.y))
+        tensors = list_held_tensors((batch.x, batch.y))
         count = max(1, count_required_inputs(self._module))
         for first in range(len(tensors) - count + 1):
             yield _Arguments(tuple(tensors[first : first + count]), {})
@@ -203,7 +203,7 @@ class _StepWatcher:
         without = _Arguments(*spread_arguments(self._module, kept))
         if not self._job.loss.step.function(self._validates):
             return without
-        given, bare = (list_tensors(self._run_forward(one)[1]) for one in (call, without))
+        given, bare = (list_held_tensors(self._run_forward(one)[1]) for one in (call, without))
         gives_loss = any(tensor.ndim == 0 for tensor in given)
         is_same = len(given) == len(bare) and all(map(torch.equal, given, bare))
         return without if bare and (gives_loss or is_same) else call

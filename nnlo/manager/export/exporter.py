@@ -20,8 +20,9 @@ from nnlo.manager.export.call import observe_call, read_export_inputs
 from nnlo.manager.order.generator_state import has_own_generator
 from nnlo.model.builder import ModelPytorch
 from nnlo.model.spec import ModelSpec
-from nnlo.storage.io.example_call import ExampleCall, list_tensors
+from nnlo.storage.io.example_call import ExampleCall
 from nnlo.storage.io.export import ModelExporter
+from nnlo.tensors.structure import list_held_tensors
 from nnlo.training.plan.job_plan import JobPlan
 
 
@@ -67,7 +68,7 @@ def make_exporter(
 
 def _describe_changes(call: ExampleCall, batch: Batch) -> str:
     """A remark if an input is not the first samples of one of the batch's arrays; else empty."""
-    arrays = [array[:2].cpu() for array in list_tensors((batch.x, batch.y)) if array.ndim]
+    arrays = [array[:2].cpu() for array in list_held_tensors((batch.x, batch.y)) if array.ndim]
     for tensor in call.batch_axes:
         rows = tensor[: batch.samples][:2] if tensor.ndim else tensor
         alike = (array for array in arrays if (array.shape, array.dtype) == (rows.shape, rows.dtype))
@@ -90,7 +91,7 @@ def _has_feature_function(source: ModelSpec) -> bool:
     if source.get_features is None:
         return False
     with suppress(OptionsError):  # the job does not depend on get_features(), so a fault in it must not end the job
-        return ArraySpec.of(source.features, FEATURES_FLAG).adaptor is not None
+        return ArraySpec.of(source.call(source.get_features), FEATURES_FLAG).adaptor is not None
     return False
 
 

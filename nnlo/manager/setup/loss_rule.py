@@ -54,7 +54,7 @@ from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.scores.pairing import Pairing
-from nnlo.model.sync_norm import list_norms
+from nnlo.model.sync_norm.layers import list_norms
 from nnlo.observer import Feature, Observer
 from nnlo.roles.compute.loss_joiner import FOR_MEAN, FOR_TOKENS
 from nnlo.roles.plan import ExchangePlan

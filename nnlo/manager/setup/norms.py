@@ -14,8 +14,7 @@ from nnlo.logs import LOG
 from nnlo.manager.setup.step_kinds import list_fixes_for_pausing
 from nnlo.manager.setup.whole import compute_whole
 from nnlo.model.step import in_mode
-from nnlo.model.sync_norm import list_norms
-from nnlo.model.sync_norm.layers import is_frozen
+from nnlo.model.sync_norm.layers import is_frozen, list_norms
 from nnlo.roles.plan import ExchangePlan
 from nnlo.training.plan.job_plan import JobPlan
 

@@ -111,7 +111,7 @@ def read_loss_part(result: StepResult, samples: int, memory: ListMemory) -> Part
 def note_loss_fields(result: StepResult, samples: int, memory: ListMemory) -> None:
     """Tell `memory` that the lists which Keras gives its loss hold fields."""
     if result.criterion:
-        memory.batches.note(result.criterion.arguments, samples, stacks=True)
+        memory.note_batch(result.criterion.arguments, samples, stacks=True)
 
 
 def join_result(loss: Loss, result: StepResult, samples: int, parts: Parts, pads_at_start: bool = False) -> StepResult:

@@ -61,7 +61,7 @@ class ReadRecorder(TorchFunctionMode):
         self._watched: dict[int, list[tuple[str, Tensor]]] = {}
         for path, own in tensors.items():
             for tensor in own:
-                if address := _find_storage(tensor):
+                if address := find_storage(tensor):
                     self._watched.setdefault(address, []).append((path, tensor))
 
     def __torch_function__(
@@ -75,20 +75,20 @@ class ReadRecorder(TorchFunctionMode):
         is_total_write = name in _TOTAL_WRITES or selects_all
         target = args[0] if is_total_write and args else kwargs.get("out")
         is_in_place = (name.endswith("_") and not name.endswith("__")) or name.startswith(("__i", "__setitem"))
-        outputs = {_find_storage(tensor) for tensor in list_plain_tensors(result)}
+        outputs = {find_storage(tensor) for tensor in list_plain_tensors(result)}
         if name in _LOOKALIKES or not (outputs or is_in_place or name in _READS_AS_NUMBERS):
             return result
         inputs = [*args[is_total_write:], *(value for key, value in kwargs.items() if key != "out")]
-        addresses = {_find_storage(tensor) for value in inputs for tensor in list_plain_tensors(value)}
+        addresses = {find_storage(tensor) for value in inputs for tensor in list_plain_tensors(value)}
         if not is_in_place:  # to take a view reads nothing yet
             addresses -= outputs
         watched = {path: tensor for address in addresses for path, tensor in self._watched.get(address, ())}
         if isinstance(target, Tensor):  # first, since a meter that is updated with `out=` must stay watched
-            overwritten = self._watched.pop(_find_storage(target), ())
+            overwritten = self._watched.pop(find_storage(target), ())
             self.read.update(path for path, tensor in overwritten if target.numel() < tensor.numel())
         if _is_meter_update(name, result) and all(tensor.numel() == 1 for tensor in watched.values()):
             self.meters.update(watched)
-            self._watched.setdefault(_find_storage(result), []).extend((path, result) for path in watched)
+            self._watched.setdefault(find_storage(result), []).extend((path, result) for path in watched)
         else:
             self.read.update(watched)
         return result
@@ -99,7 +99,7 @@ def _is_meter_update(name: str, result: Any) -> bool:
     return is_number and name in _ADDITIONS
 
 
-def _find_storage(tensor: Tensor) -> int:
+def find_storage(tensor: Tensor) -> int:
     """The address that a tensor has in common with its views; 0 if it has no memory, as within `torch.vmap`."""
     with suppress(RuntimeError):
         return tensor.untyped_storage().data_ptr()

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from nnlo.model.inputs import are_arguments_of
-from nnlo.tensors.structure import list_arrays
+from nnlo.tensors.structure import list_held_tensors
 from nnlo.torch_compat import tensor_version
 
 _LOSSES = (
@@ -61,7 +61,7 @@ class _Snapshot:
 
     def __init__(self, value: Any) -> None:
         self.value = value
-        self._tensors = [array for array in list_arrays(value) if isinstance(array, Tensor)]
+        self._tensors = list_held_tensors(value)
         self._versions = [None if tensor.is_inference() else tensor_version(tensor) for tensor in self._tensors]
 
     def is_current(self) -> bool:

@@ -60,9 +60,7 @@ class Member(NamedTuple):
 def walk(roots: Mapping[Any, Any], expand: Callable[[str, Any], Mapping[Any, Any]]) -> Iterator[Member]:
     """Yield all that can be reached from `roots`, depth first. An object with several paths is entered by the first.
 
-    Args:
-        roots: The objects, by the keys that begin their paths.
-        expand: Given the path of an object and the object, returns the members to visit, as `list_members` does.
+    Paths begin with the keys of `roots`. `expand(path, object)` returns the members to visit, as `list_members` does.
     """
     entered = {}  # keeps the objects alive, so that no id is used twice
     pending = [Member(str(key), None, key, root) for key, root in roots.items()][::-1]

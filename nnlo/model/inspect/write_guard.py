@@ -15,6 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from nnlo.model.inspect.attributes import find_storage
 from nnlo.model.inspect.settings import assign_setting
 from nnlo.model.inspect.state import SavedTensor, WriteRecorder
 
@@ -45,8 +46,8 @@ class WriteGuard:
         places: Sequence[tuple[Any, Any, np.ndarray[Any, Any]]],
         of_model: Iterable[Tensor],
     ) -> None:
-        self.storages = set(map(_find_storage, tensors))
-        self._of_model = {_find_storage(tensor) for tensor in of_model if tensor.layout is torch.strided}
+        self.storages = set(map(find_storage, tensors))
+        self._of_model = {find_storage(tensor) for tensor in of_model if tensor.layout is torch.strided}
         # A view can be made writable only after its base.
         self._arrays = sorted(arrays, key=_count_bases)
         self._places = places
@@ -86,7 +87,7 @@ class _CopyBeforeWrite(WriteRecorder):
 
     def __torch_function__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         result = super().__torch_function__(func, types, args, kwargs)
-        if func in (Tensor.numpy, Tensor.__array__) and _find_storage(args[0]) in self._guard.storages:
+        if func in (Tensor.numpy, Tensor.__array__) and find_storage(args[0]) in self._guard.storages:
             result.flags.writeable = False
         return result
 
@@ -97,10 +98,6 @@ class _CopyBeforeWrite(WriteRecorder):
             saved = SavedTensor(tensor)
             saved.before_write()
             self._undo.callback(saved.restore)
-
-
-def _find_storage(tensor: Tensor) -> int:
-    return tensor.untyped_storage().data_ptr()
 
 
 def _count_bases(array: Any) -> int:

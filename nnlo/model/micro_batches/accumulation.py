@@ -9,7 +9,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from nnlo.model.batch_step import StepResult
+from nnlo.model.batch_step import StepResult, widen_16_bits
 from nnlo.model.global_batch.backflow import stop_nan
 from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass
 from nnlo.runtime.rng import RngState
@@ -140,10 +140,6 @@ def average(values: Sequence[Any], weights: Sequence[float]) -> Any:
     total = sum(weights)
     if values[-1] is None or not total:
         return values[-1]
-    terms = [_widen(value) * (weight / total) for value, weight in zip(values, weights, strict=True) if weight]
+    # Sums of many 16-bit numbers would lose their small terms.
+    terms = [widen_16_bits(value) * (weight / total) for value, weight in zip(values, weights, strict=True) if weight]
     return sum(terms[1:], terms[0])
-
-
-def _widen(value: Any) -> Any:
-    """Sums of many 16-bit numbers lose their small terms."""
-    return value.float() if isinstance(value, Tensor) and value.dtype in (torch.float16, torch.bfloat16) else value

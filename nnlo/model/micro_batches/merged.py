@@ -15,12 +15,13 @@ from nnlo.logs import warn_once
 from nnlo.model.batch_step import StepResult
 from nnlo.model.micro_batches.accumulation import average
 from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass
-from nnlo.model.micro_batches.state import ModelState, list_buffer_names
+from nnlo.model.micro_batches.state import ModelState
 from nnlo.runtime.rng import RngState
 from nnlo.tensors.gather.joining import Joining
 from nnlo.tensors.gather.parts import ListMemory, Part, Piece
+from nnlo.tensors.named import named_buffers
 from nnlo.tensors.rows import digest_rows
-from nnlo.tensors.structure import map_tensors
+from nnlo.tensors.structure import list_held_tensors, map_tensors
 
 
 def run_merged(
@@ -31,7 +32,7 @@ def run_merged(
     `lists` has what is known of the gathered lists of earlier batches.
     """
     micro_batches = number_micro_batches([((x, y), samples) for x, y, samples in parts], 0)
-    state = ModelState(lambda: [module] if module.training else [], list_buffer_names)
+    state = ModelState(lambda: [module] if module.training else [], named_buffers)
     results: list[StepResult] = []
     current = MicroBatchPass(lambda sides: step(*sides), micro_batches, state, lists, trains=False)
     with RngState(), closing(current):
@@ -39,7 +40,7 @@ def run_merged(
         for micro_batch, result in current.results():
             results.append(result if micro_batch is current.last else map_tensors(result, Tensor.detach))
             del result
-    return _merge(results, [samples for _, _, samples in parts], current.has_gathered, lists.batches.stacks)
+    return _merge(results, [samples for _, _, samples in parts], current.has_gathered, lists.stacks)
 
 
 def number_micro_batches(parts: Sequence[tuple[Any, int]], first_row: int) -> list[MicroBatch]:
@@ -55,7 +56,7 @@ def _merge(results: list[StepResult], sizes: list[int], has_gathered: bool, stac
     last = results[-1]
     label_lists = ListMemory(stacks)
     for result, size in zip(results, sizes, strict=True):
-        label_lists.batches.note(result.labels, size)
+        label_lists.note_batch(result.labels, size)
     weights = [
         size if has_gathered or result.weight is None else result.weight
         for result, size in zip(results, sizes, strict=True)
@@ -105,7 +106,8 @@ def join_rows(
         for number, tensors in enumerate(zip(*rows, strict=True))
     ]
     values = list(map(joining.drop_items, values))
-    means = (average(scalars, sizes) for scalars in zip(*map(_list_scalars, values), strict=True))
+    scalars = [filter(_is_scalar, list_held_tensors(value)) for value in values]
+    means = (average(alike, sizes) for alike in zip(*scalars, strict=True))
     averaged = map_tensors(values[-1], lambda tensor: next(means) if _is_scalar(tensor) else tensor)
     return joining.fill(averaged, joined)
 
@@ -120,9 +122,3 @@ def _is_gathered(parts: Sequence[Tensor], sizes: Sequence[int]) -> bool:
 
 def _is_scalar(tensor: Tensor) -> bool:
     return not tensor.dim() and tensor.is_floating_point()
-
-
-def _list_scalars(value: Any) -> list[Tensor]:
-    tensors: list[Tensor] = []
-    map_tensors(value, tensors.append)
-    return list(filter(_is_scalar, tensors))

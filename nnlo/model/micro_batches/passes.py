@@ -362,7 +362,7 @@ class MicroBatchPass:
         self._is_in_step = True
         try:
             batch = clone_batch(isolate_batch(micro_batch.batch))  # the step may write to it, and run again
-            self._lists.batches.note(batch, micro_batch.samples)
+            self._lists.note_batch(batch, micro_batch.samples)
             with GatherContext(gather), self._numbers, self._state.running():
                 result = self._step(batch)
         except Exception as error:

@@ -12,17 +12,13 @@ from torch import Tensor, nn
 from nnlo.model.inspect.state import DECLARATION, LARGE, WriteRecorder, list_declared, read_version
 from nnlo.model.inspect.walker import SCALARS
 from nnlo.tensors.loss_modules import is_of_loss
-from nnlo.tensors.named import as_bytes, as_real, find_owner, named_buffers, named_tensors, saved_name, view_bytes
+from nnlo.tensors.named import as_bytes, as_real, find_owner, named_tensors, saved_name, view_bytes
 from nnlo.torch_compat import COMPILED_MODULE, non_persistent_buffers, own_parameters
 
 #: Of a tensor that has no copy, so many elements along each axis are compared, to notice a write through `.data`.
 _PROBED = 16
 #: The bytes that copies on trial may take beyond those of the gradients.
 _SPARE_BYTES = 8 << 20
-
-
-def list_buffer_names(model: nn.Module) -> set[str]:
-    return set(named_buffers(model))
 
 
 def _can_record(model: nn.Module) -> bool:

@@ -123,7 +123,7 @@ class MicroBatchStep(GradientStep):
         )
         detached: StepResult = map_tensors(self._pass.start(lambda: fallback), Tensor.detach)
         if plan.joins_outputs:  # the labels are the batch's, though the join has copied their tensors
-            plan.lists.batches.note(detached.labels, self._pass.samples)
+            plan.lists.note_batch(detached.labels, self._pass.samples)
         return detached
 
     def _add_loss(self, result: StepResult) -> StepResult:

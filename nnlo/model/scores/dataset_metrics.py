@@ -19,7 +19,7 @@ from nnlo.model.user_code import user_code
 from nnlo.model.weighted_loss import WeightedLoss
 from nnlo.tensors.placement import HOST
 from nnlo.tensors.staging import Staging
-from nnlo.tensors.structure import list_arrays, map_tensors
+from nnlo.tensors.structure import list_arrays, list_held_tensors, map_tensors
 
 #: So many bytes of outputs and labels stay on a device before the host waits for them.
 _MAX_PENDING_BYTES = 64 << 20
@@ -40,7 +40,7 @@ class MetricAccumulators:
         for metric in self._metrics:
             with user_code(f"metric '{metric.name}'"):
                 if metric.name not in self._accumulators:
-                    device = next((array.device for array in list_arrays(output) if isinstance(array, Tensor)), HOST)
+                    device = next((tensor.device for tensor in list_held_tensors(output)), HOST)
                     self._accumulators[metric.name] = metric.make_accumulator(device, self._loss)
                 self._update(metric, output, target)
         if self._pending_bytes > _MAX_PENDING_BYTES:

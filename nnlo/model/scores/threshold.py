@@ -1,7 +1,5 @@
 """Whether a model gives logits, probabilities or their logarithms, where its loss does not tell.
 
-`output_kind` says so. Without that option, the model is tried with other weights.
-
 Without `output_kind`, nnlo guesses from the range of the outputs. For that, it runs the model on a few samples with up
 to 16 sets of random weights, once for training and once for validation. Outputs that the loss fits to the labels 0 and
 1, as a squared error does, then have the threshold 0.5.

@@ -27,7 +27,6 @@ class TrainedLoss:
     """What is known of the loss of a training.
 
     Attributes:
-        kind: How the training has got it.
         name: The name of the built-in loss, or of the user's function or step.
         function: The user's loss or step, as long as this process has it.
     """

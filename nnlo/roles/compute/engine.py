@@ -615,7 +615,7 @@ class GradientEngine:
             after(self._settle(sums, batch.samples))
 
     def _start_step(self, x: Any, y: Any, samples: int) -> StepResult:
-        self._lists.batches.note((x, y), samples)
+        self._lists.note_batch((x, y), samples)
         result = self.batch_gradient.start(x, y, samples)
         return self._guard.read(result) if self._guard and self._weighs_terms else result
 
@@ -640,7 +640,7 @@ class GradientEngine:
         """Add a batch's `sums`, and return its weight in means; a mean over nothing gets zeros as its gradient."""
         self.metric_sums.add_(sums)
         if self._staging and isinstance(self._step, BatchGradient):
-            self.missing.note(self._step.missing)
+            self.missing.note(self._step.gradients.missing)
         if self._weight_index is None:
             return samples
         weight = self._read_weight(sums)

@@ -20,8 +20,7 @@ from nnlo.model import BatchGradient
 from nnlo.model.global_batch.backflow import Backflow, join_with_gradients, stop_nan
 from nnlo.model.global_batch.step_group import list_warnings, read_part
 from nnlo.model.manual.step import ManualStep
-from nnlo.model.sync_norm import SyncNorms, list_norms
-from nnlo.model.sync_norm.layers import BatchCounts
+from nnlo.model.sync_norm.layers import BatchCounts, SyncNorms, list_norms
 from nnlo.roles.compute.engine import BatchHook, GradientEngine
 from nnlo.roles.compute.loss_joiner import describe_unequal_parts
 from nnlo.roles.compute.step_calls import LOSS_SCALE, WEIGHTS, NormCalls, StepCalls
@@ -173,7 +172,7 @@ class PausingEngine(GradientEngine):
     # The weight of a batch.
 
     def _run_step(self, x: Any, y: Any, sums: Tensor, samples: int) -> Tensor:
-        self._lists.batches.note((x, y), samples)
+        self._lists.note_batch((x, y), samples)
         if self._weight_index is None or not (self._follows_batches or self._follows_rounds):
             return super()._run_step(x, y, sums, samples)
         step = self.batch_gradient.step

@@ -20,8 +20,7 @@ from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.data.loader import EMPTY_PART, Batch
 from nnlo.logs import LOG
 from nnlo.model.manual.step import ManualStep
-from nnlo.model.sync_norm import list_norms
-from nnlo.model.sync_norm.layers import FullGraphError
+from nnlo.model.sync_norm.layers import FullGraphError, list_norms
 from nnlo.roles.compute.division_guard import WARNED_BATCHES, WARNED_SHARE
 from nnlo.roles.compute.engine import BatchHook, ComputeResult
 from nnlo.roles.compute.pausing_engine import PausingEngine, T

@@ -16,12 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.model.inputs import name_arguments, spread_arguments
-from nnlo.tensors.structure import list_arrays, list_children, map_tensors
-
-
-def list_tensors(value: Any) -> list[Tensor]:
-    """The tensors in a value of any structure, in order."""
-    return [array for array in list_arrays(value) if isinstance(array, Tensor)]
+from nnlo.tensors.structure import list_children, list_held_tensors, map_tensors
 
 
 def copy_to_host(value: Any) -> Any:
@@ -41,10 +36,10 @@ class ExampleCall:
     def of_rows(cls, args: Sequence[Any], kwargs: Mapping[str, Any] = {}) -> ExampleCall:
         """A call whose first tensor with an axis has a row for each sample, as have all others of its length."""
         call = copy_to_host((tuple(args), dict(kwargs)))
-        lengths = [len(tensor) for tensor in list_tensors(call) if tensor.ndim]
+        lengths = [len(tensor) for tensor in list_held_tensors(call) if tensor.ndim]
         if len(set(lengths)) == 1:  # two samples, since the exporters would treat a batch size of one as a constant
             call = map_tensors(call, lambda tensor: torch.cat([tensor[:2]] * 2)[:2] if tensor.ndim else tensor)
-        tensors = list_tensors(call)
+        tensors = list_held_tensors(call)
         rows = next((tensor.shape[:1] for tensor in tensors if tensor.ndim), None)
         return cls(call[0], call[1], {tensor: (0,) if tensor.shape[:1] == rows else () for tensor in tensors})
 
@@ -56,7 +51,7 @@ class ExampleCall:
     def list_constants(self, module: nn.Module) -> dict[str, Any]:
         """The arguments that hold no tensors, by name."""
         arguments = name_arguments(module, self.args, self.kwargs)
-        return {name: value for name, value in arguments.items() if not list_tensors(value)}
+        return {name: value for name, value in arguments.items() if not list_held_tensors(value)}
 
     def bind(self, module: nn.Module) -> tuple[nn.Module, ExampleCall]:
         """The module to trace, and its call, whose arguments are positional and hold nothing but tensors.
@@ -64,7 +59,7 @@ class ExampleCall:
         If `module` can be called so, it is not wrapped, and the export has the names of its `state_dict`.
         """
         arguments = name_arguments(module, self.args, self.kwargs)
-        inputs = {name: _keep_tensors(value) for name, value in arguments.items() if list_tensors(value)}
+        inputs = {name: _keep_tensors(value) for name, value in arguments.items() if list_held_tensors(value)}
         call = ExampleCall(tuple(inputs.values()), {}, self.batch_axes)
         _, keywords = spread_arguments(module, arguments, into_varargs=False)
         if not keywords and all(map(_holds_only_tensors, arguments.values())):
@@ -95,8 +90,8 @@ def _keep_tensors(value: Any) -> Any:
     if isinstance(value, Tensor):
         return value
     if isinstance(value, Mapping):
-        return {key: _keep_tensors(item) for key, item in value.items() if list_tensors(item)}
-    items = [_keep_tensors(item) for item in list_children(value) or () if list_tensors(item)]
+        return {key: _keep_tensors(item) for key, item in value.items() if list_held_tensors(item)}
+    items = [_keep_tensors(item) for item in list_children(value) or () if list_held_tensors(item)]
     return items if isinstance(value, list) else tuple(items)
 
 
@@ -109,7 +104,7 @@ class _CalledModel(nn.Module):
         self.training = model.training
 
         def call(*inputs: Any) -> Any:
-            tensors: Iterator[Tensor] = iter(list_tensors(inputs))
+            tensors: Iterator[Tensor] = iter(list_held_tensors(inputs))
             args, kwargs = spread_arguments(model, map_tensors(arguments, lambda _: next(tensors)))
             return model(*args, **kwargs)
 

@@ -34,12 +34,12 @@ from nnlo.model.step import eval_without_grad
 from nnlo.options import split_words
 from nnlo.registry import Registry
 from nnlo.storage.io.atomic import atomic_write, merge_write_errors, remove_if_possible, try_write
-from nnlo.storage.io.example_call import ExampleCall, list_tensors
+from nnlo.storage.io.example_call import ExampleCall
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.module_state import read_state_dict
 from nnlo.tensors.named import saved_name
 from nnlo.tensors.placement import HOST, deep_copy, move_attributes
-from nnlo.tensors.structure import list_arrays, map_tensors
+from nnlo.tensors.structure import list_arrays, list_held_tensors, map_tensors
 from nnlo.torch_compat import script_graphs
 
 T = TypeVar("T")
@@ -125,7 +125,7 @@ def _write_torchscript(module: nn.Module, call: ExampleCall, path: Path) -> list
     free_axes = call.batch_axes if _takes_other_batches(traced, call) else {}
     inputs = []
     for name, value in name_arguments(module, call.args, {}).items():
-        for position, tensor in enumerate(list_tensors(value)):
+        for position, tensor in enumerate(list_held_tensors(value)):
             shape = [None if axis in free_axes.get(tensor, ()) else size for axis, size in enumerate(tensor.shape)]
             inputs.append(ExportedInput.of(name if tensor is value else f"{name}_{position}", tensor.dtype, shape))
     return inputs

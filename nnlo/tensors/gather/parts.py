@@ -1,6 +1,6 @@
 """A worker's part of a batch as a gather sends it: its tensors, and an outline of the lists that may hold samples.
 
-`_BatchLists` recognises the lists that a loader has made, when a gather gets them.
+A `ListMemory` recognises the lists that a loader has made, when a gather gets them.
 """
 
 from __future__ import annotations
@@ -83,7 +83,6 @@ class Item(NamedTuple):
         forms: Those of its tensors.
         has_lists: Whether it has a list of its own with an item for each sample.
         has_rows: Whether it has such a list or tensors, and all tensors outside such lists have a row for each sample.
-        is_tensor: Whether it is a single tensor.
     """
 
     kind: Hashable
@@ -131,26 +130,38 @@ class Outline(NamedTuple):
 class ListMemory:
     """What the lists of earlier batches have turned out to be. It only counts through outlines, which all workers see.
 
-    Args:
-        stacks: As in `_BatchLists`.
-
     Attributes:
+        stacks: Whether the lists in the batches are known to hold fields, as those of torch's `default_collate` do.
         fields: The key and the length of each list that has not had an item for each sample.
         samples: The key of each list that has been joined item by item.
-        batches: The lists of the batches themselves.
     """
 
     def __init__(self, stacks: bool = False) -> None:
+        self.stacks = stacks
         self.fields: set[tuple[Hashable, int]] = set()
         self.samples: set[Hashable] = set()
-        self.batches = _BatchLists(stacks)
+        # The lists of the latest batches that have as many items as their batch has samples.
+        self._of_batches: deque[tuple[_Contents, Origin]] = deque(maxlen=_MOST_LISTS)
+
+    def note_batch(self, batch: Any, samples: int, stacks: bool = False) -> None:
+        """Remember the lists of a batch that a step is about to get. `stacks` sets the attribute for this batch."""
+        for child in _list_entries(batch):
+            self.note_batch(child, samples, stacks)
+        if type(batch) is list and len(batch) == samples:
+            origin = Origin.STACKING if stacks or self.stacks else Origin.COLLATE_FN
+            self._of_batches.append((_read_contents(batch), origin))
+
+    def find_origin(self, items: Sequence[Any]) -> Origin:
+        """Tell who has made the list that holds `items`."""
+        contents = _read_contents(items)
+        newest_first = reversed(self._of_batches.copy())  # a prefetcher's thread may note a batch meanwhile
+        return next((origin for known, origin in newest_first if known == contents), Origin.STEP)
 
 
 class Piece:
     """A structure that holds the samples of one worker or one micro-batch, taken apart in one walk.
 
     Args:
-        value: The structure.
         sizes: The number of its samples; several numbers if the script holds batches of several loaders.
         memory: Gives and gets what is known about lists.
 
@@ -216,7 +227,7 @@ class Piece:
             was_samples=key in self.memory.samples,
             has_names=all(isinstance(item, str) for item in items) and 1 < len(set(items)) == len(items),
             has_objects=any(not find_list(other, self._open) for other in others),
-            origin=self.memory.batches.find_origin(items) if container is list else Origin.STEP,
+            origin=self.memory.find_origin(items) if container is list else Origin.STEP,
         )
         self._open.add(place)
 
@@ -292,31 +303,6 @@ def _pickle(items: Sequence[Any]) -> bytes | str:
         return pickle.dumps(map_tensors(list(items), lambda _: Hole.TENSOR))
     except Exception as error:  # which is harmless if the list turns out to hold fields
         return describe_error(error)
-
-
-class _BatchLists:
-    """The lists of the latest batches that have as many items as their batch has samples.
-
-    Attributes:
-        stacks: Whether the lists in the batches are known to hold fields, as those of torch's `default_collate` do.
-    """
-
-    def __init__(self, stacks: bool = False) -> None:
-        self.stacks = stacks
-        self._lists: deque[tuple[_Contents, Origin]] = deque(maxlen=_MOST_LISTS)
-
-    def note(self, batch: Any, samples: int, stacks: bool = False) -> None:
-        """Remember the lists of a batch that a step is about to get. `stacks` sets the attribute for this batch."""
-        for child in _list_entries(batch):
-            self.note(child, samples, stacks)
-        if type(batch) is list and len(batch) == samples:
-            self._lists.append((_read_contents(batch), Origin.STACKING if stacks or self.stacks else Origin.COLLATE_FN))
-
-    def find_origin(self, items: Sequence[Any]) -> Origin:
-        """Tell who has made the list that holds `items`."""
-        contents = _read_contents(items)
-        newest_first = reversed(self._lists.copy())  # a prefetcher's thread may note a batch meanwhile
-        return next((origin for known, origin in newest_first if known == contents), Origin.STEP)
 
 
 def _list_entries(part: Any) -> list[Any]:

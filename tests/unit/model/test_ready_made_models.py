@@ -147,7 +147,7 @@ def test_topclass_keeps_a_pixel() -> None:
 
 def test_topclass_names_its_datasets() -> None:
     source = load_model("topclass")
-    assert (source.features, source.labels) == ("Images", "Labels")
+    assert (source.call(source.get_features), source.call(source.get_labels)) == ("Images", "Labels")
 
 
 @pytest.mark.parametrize(

@@ -156,7 +156,8 @@ def test_a_file_may_import_later_too(folder):
 
 def test_optional_definitions_of_a_model_file(folder):
     bare = load_model(write(folder, "def get_model(): ...\n", "bare"))
-    assert (bare.name, bare.train_list, bare.val_list, bare.features, bare.labels) == ("bare", None, None, None, None)
+    functions = (bare.get_train, bare.get_val, bare.get_features, bare.get_labels)
+    assert (bare.name, *map(bare.call, functions)) == ("bare", None, None, None, None)
     assert (bare.defaults, bare.parameter_range) == ({}, [])
     rich = load_model(
         write(
@@ -168,14 +169,14 @@ def test_optional_definitions_of_a_model_file(folder):
             "def get_features(): return ('Images', abs)\ndef get_labels(): return 'Labels'\n",
         )
     )
-    assert (rich.name, rich.train_list, rich.val_list) == ("jets", "train.list", "val.list")
-    assert (rich.features, rich.labels) == (("Images", abs), "Labels")
+    assert (rich.name, rich.call(rich.get_train), rich.call(rich.get_val)) == ("jets", "train.list", "val.list")
+    assert (rich.call(rich.get_features), rich.call(rich.get_labels)) == (("Images", abs), "Labels")
     assert (rich.defaults, rich.parameter_range) == ({"lr": 0.5}, ["dimension"])
 
 
 def test_lists_are_asked_for_only_where_they_are_needed(folder):
     source = load_model(write(folder, "def get_model(): ...\ndef get_train():\n    raise OSError('no disk')\n"))
-    message = refusal(lambda: source.train_list)
+    message = refusal(lambda: source.call(source.get_train))
     assert message == f"model file '{folder / 'own.py'}', line 3: OSError: no disk"
 
 

@@ -104,7 +104,7 @@ def test_only_a_plain_list_of_the_step_gets_a_warning_at_any_size(items, size):
     assert not join(list(map(PerSample, parts)), [size, size])[1]
     memory = ListMemory()
     for part in parts:
-        memory.batches.note({"labels": part}, size)
+        memory.note_batch({"labels": part}, size)
     (batch, _), doubts = join(parts, [size, size], memory)
     assert (len(batch), doubts) == (2 * size, [])
 
@@ -118,7 +118,7 @@ def test_a_list_that_the_step_makes_of_the_batchs_tensors_is_not_the_batchs_own(
     memory = ListMemory()
     parts = [rows(1, 2, 3), rows(4, 2, 1)]
     for part in parts:
-        memory.batches.note(dict(enumerate(part)), 3)
+        memory.note_batch(dict(enumerate(part)), 3)
     assert len(join(parts, [3, 3], memory)[1]) == 1
 
 
@@ -127,7 +127,7 @@ def test_a_batchs_list_of_one_shape_is_certain_only_from_the_default_collation(s
     memory = ListMemory(stacks)
     parts = [rows(2, 2), rows(2, 2)]
     for part in parts:
-        memory.batches.note(part, 2)
+        memory.note_batch(part, 2)
     (batch, _), doubts = join(parts, [2, 2], memory)
     assert (list(map(len, batch)), len(doubts)) == ([4, 4], warnings)
 

@@ -41,13 +41,13 @@ from nnlo.model.manual.averaging import averaging_by
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.replica import batch_on_device
 from nnlo.model.step import GradientStep, in_mode, sum_names
-from nnlo.model.sync_norm import SyncNorms
+from nnlo.model.sync_norm.layers import SyncNorms
 from nnlo.optim.optimizer_set import as_list
 from nnlo.runtime.rng import fingerprint_rng, fingerprint_torch_rng, isolated_rng
-from nnlo.tensors.attributes import list_held_tensors, read_attributes
+from nnlo.tensors.attributes import read_attributes
 from nnlo.tensors.named import named_tensors
 from nnlo.tensors.placement import device_of, sum_dtype
-from nnlo.tensors.structure import copy_trial_batch
+from nnlo.tensors.structure import copy_trial_batch, list_held_tensors
 
 #: The factor for the loss, unless the step computes in 16 bits. A power of two changes no rounding.
 _LOSS_SCALE = 1024.0

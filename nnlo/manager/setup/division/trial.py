@@ -33,7 +33,7 @@ from nnlo.manager.setup.reachable import SavedMembers, find_iterator, list_gener
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.labels import format_shapes
 from nnlo.model.manual.trial import TrialStep
-from nnlo.model.sync_norm import list_norms
+from nnlo.model.sync_norm.layers import list_norms
 from nnlo.runtime.rng import fingerprint_rng, isolated_rng
 from nnlo.tensors.gather.joining import Joining
 from nnlo.training.plan.job_plan import JobPlan
