@@ -17,6 +17,7 @@ from itertools import chain
 from typing import Any, TypeVar
 
 import numpy as np
+import torch
 
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_broadcast, run_and_gather, run_on_all
 from nnlo.comm.base import Transport
@@ -45,7 +46,7 @@ from nnlo.manager.order.file_lookup import digest_value, look_up_files
 from nnlo.manager.order.separate_files import list_compared_files, refuse_repeats
 from nnlo.manager.sharing import all_gather_tensors
 from nnlo.model import user_code
-from nnlo.tensors.structure import Inputs
+from nnlo.tensors.structure import Inputs, list_arrays, map_tensors
 from nnlo.text.formatting import pluralize
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.validation.trained_rows import digest_file
@@ -348,6 +349,19 @@ def cut_sample(whole: ProbeBatch, samples: int, shares: Shares, layout: BatchLay
     """A worker's part of a batch. Raises OptionsError unless the batch can be cut as one of `samples` samples."""
     part = take_samples(Batch(whole.x, whole.y, samples), choose_probe_rows(samples, shares), layout)
     return replace(whole, x=part.x, y=part.y, batch=whole.batch and part)
+
+
+def has_sample_rows(batch: Batch) -> bool:
+    """Return whether the first axis of every array in the batch has one entry for each sample."""
+    return all(array.shape[:1] == (batch.samples,) for array in list_arrays([batch.x, batch.y]))
+
+
+def repeat_rows(batch: Batch, positions: Sequence[int]) -> Batch:
+    """The samples at these positions of a batch that `has_sample_rows`. After its last sample, it begins again."""
+    rows = torch.tensor(positions, device="cpu") % batch.samples
+    with torch.enable_grad():  # which keeps `requires_grad`
+        x, y = map_tensors((batch.x, batch.y), lambda tensor: tensor[rows])
+    return Batch(x, y, len(positions))
 
 
 def list_first_rows(data: DatasetData, index: SampleIndex) -> Any:

@@ -28,8 +28,9 @@ from nnlo.manager.facts import check_facts
 from nnlo.manager.setup.agree import Agreement
 from nnlo.manager.setup.collation import plan_training_collation, plan_validation_collation
 from nnlo.manager.setup.division.replay import Recording, WholeGroup
+from nnlo.manager.setup.division.samples import count_global_batch
 from nnlo.manager.setup.generator_setup import collate_stream_whole
-from nnlo.manager.setup.loss_rule import count_global_batch, pauses_for_gathers
+from nnlo.manager.setup.loss_rule import pauses_for_gathers
 from nnlo.manager.setup.own_model import forbid_original
 from nnlo.manager.setup.probe import NO_FACTS, ModelFacts, StepFacts, probe_training, probe_validation, repeat_samples
 from nnlo.manager.setup.step_kinds import list_fixes_for_pausing, shares_weights

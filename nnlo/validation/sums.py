@@ -25,9 +25,9 @@ from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.loader import Batch, make_batch
 from nnlo.data.plan import ProbeBatch, ValidationDataPlan
 from nnlo.io_errors import suppress_unless_io_error
-from nnlo.manager.data_probe import list_first_rows, read_first_rows
+from nnlo.manager.data_probe import has_sample_rows, list_first_rows, read_first_rows, repeat_rows
 from nnlo.manager.setup.division.precision import without_amp, without_tf32
-from nnlo.manager.setup.probe import StepFacts, adapt_to_facts, has_sample_rows
+from nnlo.manager.setup.probe import StepFacts, adapt_to_facts
 from nnlo.manager.setup.reachable import SavedMembers, find_iterator, list_reachable
 from nnlo.model.batch_step import BatchWeight, StepResult
 from nnlo.model.checks import run_step
@@ -39,7 +39,7 @@ from nnlo.model.replica import batch_on_device
 from nnlo.model.step import eval_mode
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.named import parameter_dtype
-from nnlo.tensors.structure import list_non_tensors, map_tensors
+from nnlo.tensors.structure import list_non_tensors
 from nnlo.training.plan.job_plan import JobPlan
 
 #: The most samples that are added to a batch.
@@ -124,10 +124,7 @@ def _repeat_samples(plan: ValidationDataPlan, sample: ProbeBatch, positions: lis
     """Return a batch of the first samples at these `positions`. Raises ValueError if nnlo cannot make one."""
     batch = sample.to_batch(dtype)
     if has_sample_rows(batch) and not list_non_tensors([batch.x, batch.y]):  # a number could count the samples
-        rows = torch.tensor(positions, device="cpu") % batch.samples
-        with torch.enable_grad():  # which keeps `requires_grad`
-            x, y = map_tensors((batch.x, batch.y), lambda tensor: tensor[rows])
-        return Batch(x, y, len(positions))
+        return repeat_rows(batch, positions)
     source = plan.source
     if not (source and source.samples and isinstance(source.data, DatasetData)):
         raise ValueError("the batch has no rows, and its samples have no indices")

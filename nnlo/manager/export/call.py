@@ -18,7 +18,7 @@ from torch import nn
 
 from nnlo.data.loader import Batch
 from nnlo.errors import OptionsError
-from nnlo.manager.setup.probe import has_sample_rows
+from nnlo.manager.data_probe import has_sample_rows, repeat_rows
 from nnlo.manager.setup.reachable import SavedMembers, list_reachable
 from nnlo.model.builder import ModelPytorch
 from nnlo.model.inputs import (
@@ -37,7 +37,7 @@ from nnlo.model.user_code import user_code
 from nnlo.runtime.rng import RngState, isolated_rng
 from nnlo.storage.io.example_call import ExampleCall, copy_to_host
 from nnlo.storage.io.export import INPUTS_ADVICE
-from nnlo.tensors.structure import LABEL_NAMES, copy_trial_batch, list_held_tensors, list_non_tensors, map_tensors
+from nnlo.tensors.structure import LABEL_NAMES, copy_trial_batch, list_held_tensors, list_non_tensors
 from nnlo.training.plan.job_plan import JobPlan
 
 
@@ -82,7 +82,7 @@ def observe_call(job: JobPlan, module: nn.Module, batch: Batch, validates: bool 
     with SavedState(module, is_sparing=True) as state:
         watcher = _StepWatcher(job, state, validates)
         if has_sample_rows(batch):
-            few, twice = (watcher.find_call(_take_rows(batch, [0, 1] * repeats)) for repeats in (1, 2))
+            few, twice = (watcher.find_call(repeat_rows(batch, [0, 1] * repeats)) for repeats in (1, 2))
             if few and twice and (example := _compare(module, few, twice)):
                 return example
         if call := watcher.find_call(batch) or _read_batch(job, module, batch):
@@ -98,12 +98,6 @@ def _has_rows(call: _Arguments) -> bool:
 def _keep(argument: Any) -> Any:
     """The argument as it is now: `forward` may take entries out of a dict or a list."""
     return argument.copy() if type(argument) in (dict, list) else argument
-
-
-def _take_rows(batch: Batch, rows: list[int]) -> Batch:
-    with torch.enable_grad():  # which keeps `requires_grad`
-        x, y = map_tensors((batch.x, batch.y), lambda tensor: tensor[[row % batch.samples for row in rows]])
-    return Batch(x, y, len(rows))
 
 
 def _read_batch(job: JobPlan, module: nn.Module, batch: Batch) -> _Arguments | None:

@@ -15,7 +15,7 @@ A small tensor that the probe has left as it was is watched, and counts as state
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -24,6 +24,7 @@ from torch import Tensor, nn
 
 from nnlo.adapter import adapter_of
 from nnlo.data.loader import Batch
+from nnlo.manager.data_probe import has_sample_rows, repeat_rows
 from nnlo.model.inspect.attributes import ReadRecorder, list_attributes, list_holders, list_plain_tensors
 from nnlo.model.inspect.kernel_asserts import eager_mode
 from nnlo.model.inspect.state import LARGE, SavedState, has_escaped, read_version
@@ -32,7 +33,7 @@ from nnlo.roles.model_metrics import is_metric
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.attributes import follow_attributes
 from nnlo.tensors.named import are_identical, compute_checksum
-from nnlo.tensors.structure import list_arrays, map_tensors
+from nnlo.tensors.structure import map_tensors
 
 #: Runs the step and its loss on a batch; the flag selects the step of validation.
 RunPass = Callable[[Batch, bool], None]
@@ -60,15 +61,13 @@ class AttributeSnapshot:
         self.numbers: dict[str, float] = {}
         self.tensors: dict[str, list[Tensor]] = {}
         self.lengths: dict[str, int] = {}
-        for prefix, holder in _list_followed_holders(module):
-            for name, value in list_attributes(holder).items():
-                path = f"{prefix}.{name}".lstrip(".")
-                if type(value) in _NUMBERS:
-                    self.numbers[path] = value
-                elif type(value) is list:
-                    self.lengths[path] = len(value)
-                if tensors := [tensor for tensor in list_plain_tensors(value) if not has_escaped(tensor)]:
-                    self.tensors[path] = tensors
+        for path, value in _list_followed(module):
+            if type(value) in _NUMBERS:
+                self.numbers[path] = value
+            elif type(value) is list:
+                self.lengths[path] = len(value)
+            if tensors := [tensor for tensor in list_plain_tensors(value) if not has_escaped(tensor)]:
+                self.tensors[path] = tensors
         self._signs = {path: list(map(_describe_writes, tensors)) for path, tensors in self.tensors.items()}
 
     def find_changed_tensors(self, before: AttributeSnapshot) -> set[str]:
@@ -132,19 +131,16 @@ def sort_attributes(state: SavedState, run_pass: RunPass, batch: Batch) -> Attri
 
 def follow_state(module: nn.Module, facts: AttributeFacts, is_one_worker: bool) -> None:
     """Before the training, have the model's attributes followed. `is_one_worker` if one computes all samples."""
-    small = {
-        f"{prefix}.{name}".lstrip(".")
-        for prefix, holder in _list_followed_holders(module)
-        for name, value in list_attributes(holder).items()
-        if isinstance(value, Tensor) and list_plain_tensors(value) and value.numel() < LARGE and not has_escaped(value)
-    }
+    tensors = {path: one for path, one in _list_followed(module) if isinstance(one, Tensor) and list_plain_tensors(one)}
+    small = {path for path, tensor in tensors.items() if tensor.numel() < LARGE and not has_escaped(tensor)}
     follow_attributes(module, facts.state, facts.of_worker if is_one_worker else (), small - set(facts.changed))
 
 
-def _list_followed_holders(module: nn.Module) -> list[tuple[str, Any]]:
-    """Keras keeps its state in variables, and each rank has its own state of a metric."""
-    holders = () if adapter_of(module).is_keras else list_holders(module)
-    return [(path, holder) for path, holder in holders if not is_metric(holder)]
+def _list_followed(module: nn.Module) -> Iterator[tuple[str, Any]]:
+    """The attributes by path. Keras keeps its state in variables, and each rank has its own state of a metric."""
+    for prefix, holder in () if adapter_of(module).is_keras else list_holders(module):
+        if not is_metric(holder):
+            yield from ((f"{prefix}.{name}".lstrip("."), value) for name, value in list_attributes(holder).items())
 
 
 def _select_beside(paths: Iterable[str], others: Iterable[str]) -> set[str]:
@@ -164,15 +160,11 @@ def _try_batch(state: SavedState, run_pass: RunPass, batch: Batch, paths: Collec
 
 def _make_other_batch(batch: Batch, added_rows: int) -> Batch:
     """Valid samples that have other statistics: the first one repeated, with half its input."""
-    x, y = batch.x, batch.y
-    samples = batch.samples
+    if has_sample_rows(batch):
+        batch = repeat_rows(batch, [0] * (batch.samples + added_rows))
     with torch.enable_grad():  # which keeps `requires_grad`
-        if all(array.shape[:1] == (samples,) for array in list_arrays([x, y])):
-            samples += added_rows
-            rows = torch.zeros(samples, dtype=torch.int64, device="cpu")
-            x, y = map_tensors((x, y), lambda tensor: tensor[rows])
-        x = map_tensors(x, lambda tensor: tensor / 2 if tensor.is_floating_point() else tensor)
-    return Batch(x, y, samples)
+        x = map_tensors(batch.x, lambda tensor: tensor / 2 if tensor.is_floating_point() else tensor)
+    return Batch(x, batch.y, batch.samples)
 
 
 def _copy_values(snapshot: AttributeSnapshot, paths: Collection[str]) -> dict[str, list[Tensor]]:

@@ -38,13 +38,13 @@ from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
+from nnlo.manager.data_probe import has_sample_rows
 from nnlo.manager.facts import check_facts
 from nnlo.manager.setup.division.loss_inputs import LossFindings, gathers_itself, observe_labels
-from nnlo.manager.setup.division.precision import without_amp, without_tf32
-from nnlo.manager.setup.division.samples import TRYING_WORKERS, TrialSamples
+from nnlo.manager.setup.division.samples import TRYING_WORKERS, TrialSamples, count_global_batch
 from nnlo.manager.setup.division.trial import OTHER_LOSS, READS_MORE, SINGLE_SAMPLE, PartsVerdict, Relation, try_parts
 from nnlo.manager.setup.norms import find_whole_micro_batch
-from nnlo.manager.setup.probe import StepFacts, has_sample_rows
+from nnlo.manager.setup.probe import StepFacts
 from nnlo.manager.setup.reachable import list_generators, list_reachable
 from nnlo.manager.setup.step_kinds import list_fixes_for_pausing
 from nnlo.manager.setup.whole import compute_whole
@@ -262,8 +262,8 @@ async def _compare_parts(
         if facts is None or worker >= TRYING_WORKERS:
             return list(PartsVerdict())
         needs_most = bool(gathering.failure_on_part) and job.loss_rule.gathers
-        samples = TrialSamples(job, data, state.module, count_global_batch(job, data), worker, needs_most=needs_most)
-        return list(run_trial(job, state, samples, facts, list_changing(layout) if can_compute_whole else None))
+        samples = TrialSamples(job, data, state.module, worker, needs_most=needs_most)
+        return list(try_parts(job, state, samples, facts, list_changing(layout) if can_compute_whole else None))
 
     found = await run_and_gather(transport, try_own_samples)
     verdicts = [PartsVerdict(Relation(relation), *others) for relation, *others in found]
@@ -284,15 +284,6 @@ async def _compare_parts(
 def list_changing(layout: Layout) -> list[str]:
     """Return the names of the tensors that a trial compares, beside the gradients."""
     return list(dict.fromkeys(slot.name for slot in (*layout.buffers, *layout.counters, *layout.mutated)))
-
-
-def run_trial(
-    job: JobPlan, state: SavedState, samples: TrialSamples, facts: StepFacts, buffers: list[str] | None
-) -> PartsVerdict:
-    """Compare a batch with its parts on this rank, in full precision if the step allows that."""
-    loss = job.loss if facts.needs_autocast else without_amp(job.loss)
-    with without_tf32():
-        return try_parts(job.add(loss=loss), state, samples, buffers)
 
 
 def describe_late_fault(job: JobPlan, facts: StepFacts, verdict: PartsVerdict) -> str:
@@ -458,11 +449,6 @@ def needs_whole_batch(job: JobPlan, steps: Sequence[StepFacts], calls_gather: bo
     is_mean = job.loss.reduction is LossReduction.MEAN or not all(_can_defer(job, step) for step in steps)
     is_mean &= job.loss.step.reduction is None  # a mean of Keras may be masked
     return calls_gather or not is_mean
-
-
-def count_global_batch(job: JobPlan, data: TrainingDataPlan) -> int:
-    """Return the number of samples in a full batch, before it is split among workers or into micro-batches."""
-    return data.samples if job.data.is_full_batch else min(data.generated_size or job.data.batch_size, data.samples)
 
 
 def _can_defer(job: JobPlan, facts: StepFacts) -> bool:

@@ -8,13 +8,12 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, TypeVar
 
-import torch
 from torch import Tensor, nn
 
 from nnlo.data.loader import Batch, take_samples
 from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
-from nnlo.manager.data_probe import SAMPLE_ROWS, add_data_hint
+from nnlo.manager.data_probe import SAMPLE_ROWS, add_data_hint, has_sample_rows, repeat_rows
 from nnlo.manager.setup.attributes import AttributeFacts, AttributeSnapshot, sort_attributes
 from nnlo.manager.setup.division.precision import without_amp
 from nnlo.manager.setup.non_finite import replace_spoiling_values
@@ -184,10 +183,8 @@ def repeat_samples(sample: ProbeBatch, module: nn.Module, count: int) -> ProbeBa
     batch = sample.to_batch(parameter_dtype(module))
     if batch.samples >= count or not has_sample_rows(batch):
         return None
-    rows = torch.arange(count, device="cpu") % batch.samples
-    with torch.enable_grad():  # which keeps `requires_grad`
-        x, y = map_tensors((batch.x, batch.y), lambda tensor: tensor[rows])
-    return replace(sample, x=x, y=y, batch=Batch(x, y, count))
+    repeated = repeat_rows(batch, range(count))
+    return replace(sample, x=repeated.x, y=repeated.y, batch=repeated)
 
 
 def _probe_training(job: JobPlan, state: SavedState, sample: ProbeBatch, finds_unused: bool) -> ModelFacts:
@@ -597,11 +594,6 @@ def list_trial_batches(sample: ProbeBatch, module: nn.Module) -> list[Batch]:
     if batch.samples <= SAMPLE_ROWS or not has_sample_rows(batch):
         return [batch]
     return [take_samples(batch, slice(SAMPLE_ROWS)), batch]
-
-
-def has_sample_rows(batch: Batch) -> bool:
-    """Return whether the first axis of every array in the batch has one entry for each sample."""
-    return all(array.shape[:1] == (batch.samples,) for array in list_arrays([batch.x, batch.y]))
 
 
 def _try_in_turn(attempt: Callable[[Batch], T], batches: list[Batch]) -> T:

@@ -12,9 +12,9 @@ from dataclasses import replace
 from nnlo.adapter import adapter_of
 from nnlo.data.loader import Batch
 from nnlo.manager.setup.division.samples import TrialSamples
-from nnlo.manager.setup.division.trial import Relation
+from nnlo.manager.setup.division.trial import Relation, try_parts
 from nnlo.manager.setup.division.variables import StepVariables
-from nnlo.manager.setup.loss_rule import count_global_batch, describe_late_fault, keeps_parts, list_changing, run_trial
+from nnlo.manager.setup.loss_rule import describe_late_fault, keeps_parts, list_changing
 from nnlo.manager.setup.probe import StepFacts
 from nnlo.manager.setup.reachable import list_reachable
 from nnlo.model.global_batch.terms.form import FormKeys
@@ -59,11 +59,7 @@ class _LateTrial:
         self.signatures = set(job.loss_signatures)
         self._variables = StepVariables(lambda: list_reachable(job, context.module))
         self._variables.follow(job.step_variables)
-        self.collates_parts = self._make_samples(None, 0).collates_parts
-
-    def _make_samples(self, part: Batch | None, epoch: int) -> TrialSamples:
-        full = count_global_batch(self._job, self._data)
-        return TrialSamples(self._job, self._data, self._module, full, self._data.locator.worker, part, epoch)
+        self.collates_parts = TrialSamples(job, self._data, self._module, self._data.locator.worker).collates_parts
 
     def save_variables(self) -> Callable[[], None]:
         return self._variables.save()
@@ -73,7 +69,8 @@ class _LateTrial:
         if form and form.is_hidden:  # the trial runs compiled code eagerly, and must not count on its divisors
             job = job.with_step(reads_divisor=False).add(loss_rule=replace(job.loss_rule, may_weigh_terms=False))
         with RNG_LOCK, SavedState(self._module) as state:  # the lock keeps a stream's thread out of the user's code
-            verdict = run_trial(job, state, self._make_samples(part, epoch), self._facts, self._buffers)
+            samples = TrialSamples(self._job, self._data, self._module, self._data.locator.worker, part, epoch)
+            verdict = try_parts(job, state, samples, self._facts, self._buffers)
         self._variables.follow(verdict.variables)
         if verdict.is_fault or (verdict.relation is Relation.SUM and not job.loss_rule.adds_parts):
             return describe_late_fault(job, self._facts, verdict)

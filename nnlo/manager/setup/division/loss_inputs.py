@@ -18,7 +18,8 @@ from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.loader import Batch, make_batch
 from nnlo.data.plan import ProbeBatch
 from nnlo.io_errors import suppress_unless_io_error
-from nnlo.manager.setup.probe import has_sample_rows, list_trial_batches
+from nnlo.manager.data_probe import has_sample_rows
+from nnlo.manager.setup.probe import list_trial_batches
 from nnlo.manager.setup.reachable import SavedMembers, find_iterator, list_reachable
 from nnlo.model.checks import run_step
 from nnlo.model.global_batch.step_group import GatherCalls

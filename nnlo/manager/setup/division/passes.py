@@ -67,9 +67,7 @@ class Passes:
     """Runs the step on a batch and on its parts. The caller restores `members` after the last pass.
 
     Attributes:
-        loss: The job's loss, with its step.
         rule: Whether the loss gets the gathered outputs, or the parts' losses are added.
-        state: The saved model.
         members: The saved values that the user's code reads.
         generators: The random generators of NumPy and Python among these values.
         buffers: The names of the tensors that training changes apart from the optimizer's steps.
@@ -352,14 +350,12 @@ class _ScaledBackward(TorchFunctionMode):
 @torch.no_grad()
 def _change_weights(module: nn.Module, shift: float) -> None:
     """Fill the trainable weights that are all zero, and change each weight by the share `shift`, always alike."""
+    trainable = [one for one in module.parameters() if one.requires_grad and one.layout is torch.strided]
     with isolated_rng(0):
-        for weights in module.parameters():
-            if not (weights.requires_grad and weights.layout is torch.strided and weights.numel()):
-                continue
-            if not (weights[(0,) * weights.dim()] or weights.any()):
+        for weights in trainable:
+            if weights.numel() and not (weights[(0,) * weights.dim()] or weights.any()):
                 weights.normal_(std=_FILLING)
     if shift:
         with isolated_rng(0):
-            for weights in module.parameters():
-                if weights.requires_grad and weights.layout is torch.strided:
-                    weights.addcmul_(weights, torch.randn_like(weights), value=shift)
+            for weights in trainable:
+                weights.addcmul_(weights, torch.randn_like(weights), value=shift)

@@ -21,7 +21,7 @@ from torch import Tensor
 from nnlo.model.global_batch.gathered_loss import LossRule
 from nnlo.model.global_batch.step_group import read_part
 from nnlo.tensors.gather.joining import Joined, Joining
-from nnlo.tensors.gather.parts import ListMemory, Outline, Part
+from nnlo.tensors.gather.parts import ListMemory, Outline
 from nnlo.tensors.structure import list_non_tensors
 from nnlo.torch_compat import is_transformed
 
@@ -41,8 +41,7 @@ class ListsError(UntestableError):
 class UnequalRowsError(Exception):
     """The tensors that the parts give a gather differ in more than their first axis.
 
-    Attributes:
-        has_rows: False if a part has the whole first axis, which therefore is not that of the samples.
+    `has_rows` is False if a part has the whole first axis, which therefore is not that of the samples.
     """
 
     def __init__(self, has_rows: bool) -> None:
@@ -67,10 +66,6 @@ class GatheredTensor:
     rows_of_parts: Tensor | None = None
     gradient_of_parts: Tensor | None = None
     filled: int = 0
-
-    def adopt_parts(self) -> GatheredTensor:
-        """Return the tensor that the parts have made."""
-        return GatheredTensor(self.rows if self.rows_of_parts is None else self.rows_of_parts, self.gradient_of_parts)
 
 
 @dataclass
@@ -115,8 +110,11 @@ class Recording:
 
     def adopt_parts(self) -> Recording:
         """Return a recording whose gathers answer with what the parts have given in the last round."""
-        gathers = [([tensor.adopt_parts() for tensor in tensors], others) for tensors, others in self.gathers]
-        return replace(self, gathers=gathers)
+
+        def adopt(one: GatheredTensor) -> GatheredTensor:
+            return GatheredTensor(one.rows if one.rows_of_parts is None else one.rows_of_parts, one.gradient_of_parts)
+
+        return replace(self, gathers=[(list(map(adopt, tensors)), others) for tensors, others in self.gathers])
 
 
 class WholeGroup:
@@ -147,7 +145,7 @@ class WholeGroup:
 
     def gather(self, value: Any, padding: LossRule | None = None) -> Joined:
         """Return the tensors of `value` as they are, and note them."""
-        part = self._read(value)
+        part = read_part(value, [self._samples], ListMemory())
         own = part.pieces[0].tensors
         items = [GatheredTensor(tensor.detach().clone()) for tensor in own]
         self._recording.gathers.append(([item for item in items if item.rows.dim()], len(list_non_tensors(value))))
@@ -155,19 +153,13 @@ class WholeGroup:
         joined = [tensor.clone() if tensor.dim() else tensor for tensor in own]
         for tensor, item in zip(joined, items, strict=True):
             if tensor.grad_fn:
-                tensor.register_hook(partial(self._note_gradient if tensor.dim() else self._note_scalar, item))  # type: ignore[no-untyped-call]
+                tensor.register_hook(partial(self._note_gradient, item))  # type: ignore[no-untyped-call]
         return Joined(Joining(), [tensor for tensor in joined if tensor.dim()])
-
-    def _read(self, value: Any) -> Part:
-        return read_part(value, [self._samples], ListMemory())
-
-    def _note_scalar(self, tensor: GatheredTensor, gradient: Tensor | None) -> None:
-        if self.seed is not None:  # it may lie in a list of fields, and then is not gathered
-            self._note_gradient(tensor, gradient)
 
     def _note_gradient(self, tensor: GatheredTensor, gradient: Tensor | None) -> None:
         if self.seed is None:  # an exception within a backward pass can abort the process on some devices
-            self._recording.has_inner_derivative = True
+            # A scalar may lie in a list of fields, and then is not gathered.
+            self._recording.has_inner_derivative |= tensor.rows.dim() > 0
         elif gradient is not None:
             tensor.gradient = gradient.detach().to_dense() / self.seed
 
@@ -202,7 +194,7 @@ class PartGroup(WholeGroup):
         """Return the tensors of the whole batch. With a `padding`, those of `value` may be shorter along any axis."""
         recording = self._recording
         recording.calls += 1
-        part = self._read(value)
+        part = read_part(value, [self._samples], ListMemory())
         joining = recording.joining if recording.calls == len(recording.gathers) else None
         own = joining.pack_own(part) if joining else part.pieces[0].rows
         tensors, others = next(self._gathers, ([], -1))

@@ -53,8 +53,13 @@ _RUNS = 8
 _Reader = Callable[[slice], Batch]
 
 
+def count_global_batch(job: JobPlan, data: TrainingDataPlan) -> int:
+    """Return the number of samples in a full batch, before it is split among workers or into micro-batches."""
+    return data.samples if job.data.is_full_batch else min(data.generated_size or job.data.batch_size, data.samples)
+
+
 class TrialSamples:
-    """The samples on which a `worker` makes its trial. A global batch has `full` samples.
+    """The samples on which a `worker` makes its trial.
 
     During the training, they are the worker's present `part` in an `epoch`, unless the user's code has to collate them.
     With `needs_most`, the loss is known to fail on a worker's part.
@@ -68,7 +73,6 @@ class TrialSamples:
         job: JobPlan,
         data: TrainingDataPlan,
         module: nn.Module,
-        full: int,
         worker: int,
         part: Batch | None = None,
         epoch: int = 0,
@@ -85,6 +89,7 @@ class TrialSamples:
         self._worker = worker
         self._epoch = epoch
         self._part = part if part and part.samples >= 2 * LEAST_PART and not self.collates_parts else None
+        full = count_global_batch(job, data)
         cutter = job.loss.step.micro_batching
         most = cutter.most if cutter else DEFAULT_MICRO_BATCH if job.data.is_full_batch else full
         # A gather is tried on two parts with rows, of which `squeeze()` would leave none for a single sample.
@@ -115,7 +120,7 @@ class TrialSamples:
         """Return a batch of up to `size` samples, and what reads its parts. Raises UntestableError if it has none."""
         if self.collates_parts:
             keys = self._choose_keys(size)
-            whole = self._collate(keys, slice(0, len(keys)))
+            whole = self._collate(keys)
             read: _Reader = partial(self._collate, keys)
             size = len(keys)
         else:
@@ -156,7 +161,7 @@ class TrialSamples:
             batches = [batch for batch, _ in data.collate_parts(size, lambda count: [slice(count)] * _COLLATIONS)]
         else:
             keys = self._choose_keys(size)
-            collated = (self._collate(keys, slice(0, len(keys)), seed) for seed in range(_COLLATIONS))
+            collated = (self._collate(keys, turn=seed) for seed in range(_COLLATIONS))
             batches = [(batch.x, batch.y) for batch in collated]
         return len({repr(fingerprint(batch)) for batch in batches}) > 1
 
@@ -181,7 +186,7 @@ class TrialSamples:
     def _count_kept(self, keys: Any) -> int:
         """Return the rows that `collate_fn` makes of these samples; 0 if it fails."""
         with suppress_unless_io_error("--train-data"):
-            batch = self._collate(keys, slice(0, len(keys)))
+            batch = self._collate(keys)
             sides = join_sides(batch.x, batch.y)
             return 0 if is_empty(sides) else count_samples(sides)
         return 0
@@ -218,31 +223,31 @@ class TrialSamples:
         count = len(data.dataset)
         return np.random.default_rng(self._worker).choice(count, min(size, count), replace=False)
 
-    def _collate(self, keys: Any, rows: slice, turn: int = 0) -> Batch:
-        """Read these rows of a batch by the user's code. A sample gets the same random numbers in any part."""
+    def _collate(self, keys: Any, rows: slice | None = None, turn: int = 0) -> Batch:
+        """Read a batch, or these rows of it, by the user's code. A sample gets the same random numbers in any part."""
+        part = rows or slice(0, len(keys))
         data = self._job.data
         seed = self._worker + TRYING_WORKERS * turn
         if isinstance(data, DatasetData):
             reading = Reading(True, True, data.takes_batches, has_getitems(data.dataset))
-            collations = data.read_batch(PartKeys(keys, rows, reading, seed), 0)
+            collations = data.read_batch(PartKeys(keys, part, reading, seed), 0)
         else:
             assert isinstance(data, IterableData)
-            collation = PartCollation(lambda _: rows, Reading(True, True, False, True), seed)
+            collation = PartCollation(lambda _: part, Reading(True, True, False, True), seed)
             collations = collation(data.collate_fn, copy_samples([self._first_samples[key] for key in keys])).collated
         if not collations.batches:
             raise UntestableError("the dataset has none of these samples")
-        [rows] = collations.rows
+        [kept] = collations.rows
         is_dataset = isinstance(data, DatasetData)
         x, y = split_batch(collations.batches[0]) if is_dataset else next(check_batches(data, collations.batches))
-        return make_batch(data, x, y, self._dtype, rows.stop - rows.start)
+        return make_batch(data, x, y, self._dtype, kept.stop - kept.start)
 
     def _read_whole(self, size: int) -> Batch:
         data = self._job.data
         if (part := self._part) and size <= part.samples:
             return take_samples(part, slice(size), self._make_layout()) if size < part.samples else part
         if self.has_own_collation:
-            keys = self._choose_keys(size)
-            return self._collate(keys, slice(0, len(keys)))
+            return self._collate(self._choose_keys(size))
         if isinstance(data, DatasetData):
             keys = self._choose_keys(size)
             return make_batch(data, *split_batch(data.read_batch(keys, self._worker)), self._dtype, len(keys))

@@ -16,7 +16,7 @@ import warnings
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from enum import StrEnum, auto
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
@@ -25,10 +25,12 @@ from nnlo.errors import describe_error
 from nnlo.io_errors import raise_if_io_error
 from nnlo.manager.setup.division.comparison import Deviations, Quantity
 from nnlo.manager.setup.division.passes import NonlinearError, Passes, WholePass
+from nnlo.manager.setup.division.precision import without_amp, without_tf32
 from nnlo.manager.setup.division.replay import ListsError, UnequalRowsError, UntestableError
 from nnlo.manager.setup.division.samples import TrialSamples
 from nnlo.manager.setup.division.variables import GLOBAL_DRAWS, mark_variables
 from nnlo.manager.setup.non_finite import replace_spoiling_values
+from nnlo.manager.setup.probe import StepFacts
 from nnlo.manager.setup.reachable import SavedMembers, find_iterator, list_generators, list_reachable
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.labels import format_shapes
@@ -108,14 +110,17 @@ class PartsVerdict(NamedTuple):
         return not (self.is_exact or self.relation is Relation.UNKNOWN)
 
 
-def try_parts(job: JobPlan, state: SavedState, samples: TrialSamples, buffers: Collection[str] | None) -> PartsVerdict:
-    """Compare a batch with its parts. The job's `loss_rule` says what the loss gets.
+def try_parts(
+    job: JobPlan, state: SavedState, samples: TrialSamples, facts: StepFacts, buffers: Collection[str] | None
+) -> PartsVerdict:
+    """Compare a batch with its parts, in full precision if the step allows that. `loss_rule` says what the loss gets.
 
     `buffers` names the changing tensors to compare, beside the gradients. With None, the plain attributes that keep
     state are not compared either.
     """
+    loss = job.loss if facts.needs_autocast else without_amp(job.loss)
     members = list_reachable(job, state.module)
-    with warnings.catch_warnings(action="ignore"):
+    with without_tf32(), warnings.catch_warnings(action="ignore"):
         if iterator := find_iterator(members):
             if job.batch_parts > 1 and not (job.loss_rule.gathers or job.loss_rule.calls_gather):
                 return PartsVerdict(Relation.ITERATOR, iterator)
@@ -124,7 +129,7 @@ def try_parts(job: JobPlan, state: SavedState, samples: TrialSamples, buffers: C
         saved = SavedMembers(members, state.module)
         has_norms = bool(list_norms(state.module, includes_plain=True))
         settings = (has_norms, samples.collates_parts, buffers is not None)
-        passes = Passes(job.loss, job.loss_rule, state, saved, generators, buffers or (), *settings)
+        passes = Passes(loss, job.loss_rule, state, saved, generators, buffers or (), *settings)
         changed: set[str] = set()
         if job.loss_rule.weighs_terms:
             before = mark_variables(members)
@@ -145,7 +150,7 @@ def try_parts(job: JobPlan, state: SavedState, samples: TrialSamples, buffers: C
                     break
             return verdict._replace(variables=sorted(changed))
         finally:
-            passes.members.restore()
+            saved.restore()
 
 
 def _try_size(passes: Passes, samples: TrialSamples, size: int) -> PartsVerdict:
@@ -192,20 +197,14 @@ def _read_and_judge(
     try:
         return _judge(passes, batch, usable)
     except _PartError as error:
-        return PartsVerdict(Relation.FAILURE, str(error))
-    except _JoinError as error:
         return error.verdict
 
 
 class _PartError(Exception):
-    """The step works on a batch, and fails on a part of it."""
+    """The step works on a batch, and fails on a part of it, or its loss fails on the joined rows of the parts."""
 
-
-class _JoinError(Exception):
-    """The loss works on a batch, and cannot be computed from the joined outputs and labels of its parts."""
-
-    def __init__(self, relation: Relation, obstacle: str, has_joined: bool = False) -> None:
-        self.verdict = PartsVerdict(relation, obstacle, obstacle=obstacle, has_joined=has_joined)
+    def __init__(self, detail: str, relation: Relation = Relation.FAILURE, **fields: Any) -> None:
+        self.verdict = PartsVerdict(relation, detail, **fields)
 
 
 def _judge(passes: Passes, batch: Batch, parts: list[Batch]) -> PartsVerdict:
@@ -280,16 +279,16 @@ def _join_lists(passes: Passes, whole: WholePass, parts: list[Batch]) -> bool:
 
 
 def _raise_if_obstacle(error: Exception, whole: WholePass) -> None:
-    """Raise _JoinError if the `error` of a part that has begun to gather for the loss is due to that gather."""
+    """Raise _PartError if the `error` of a part that has begun to gather for the loss is due to that gather."""
     tensors, _ = whole.recording.gathers[-1]
     is_filled = all(tensor.filled == len(tensor.rows) for tensor in tensors)
     has_no_rows = isinstance(error, UnequalRowsError) and not error.has_rows
     if has_no_rows or (isinstance(error, UntestableError) and not is_filled):
-        shapes = format_shapes([tensor.rows for tensor in tensors])
-        has_lists = whole.recording.joining is not None
-        raise _JoinError(Relation.UNKNOWN, f"the tensors of a batch cannot be joined by rows: {shapes}", has_lists)
+        obstacle = f"the tensors of a batch cannot be joined by rows: {format_shapes([one.rows for one in tensors])}"
+        raise _PartError(obstacle, Relation.UNKNOWN, obstacle=obstacle, has_joined=whole.recording.joining is not None)
     if not isinstance(error, (UntestableError, UnequalRowsError, torch.OutOfMemoryError)):
-        raise _JoinError(Relation.FAILURE, f"it fails on joined rows ({describe_error(error)})")
+        obstacle = f"it fails on joined rows ({describe_error(error)})"
+        raise _PartError(obstacle, obstacle=obstacle)
 
 
 def _find_fault(passes: Passes, batch: Batch, parts: list[Batch], comparison: Deviations) -> PartsVerdict | None:
