@@ -6,7 +6,7 @@ import math
 import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count, islice, pairwise, takewhile
@@ -29,10 +29,9 @@ from nnlo.landscape import measures
 from nnlo.landscape.objective import Objective, Point, read_point
 from nnlo.landscape.options import LandscapeOptions
 from nnlo.manager import MPIManager
-from nnlo.manager.data_cache import CachedFiles
-from nnlo.manager.data_setup import plan_training_data
+from nnlo.manager.data_cache import copy_to_cache
+from nnlo.manager.data_setup import order_columns, plan_training_data
 from nnlo.manager.devices import assign_devices
-from nnlo.manager.order.columns import order_columns
 from nnlo.manager.order.separate_files import list_training_files
 from nnlo.manager.setup.own_model import build_model
 from nnlo.manager.setup.probe import adapt_to_facts, probe_validation
@@ -97,8 +96,8 @@ class Analysis:
         elif transport.size == 1:
             set_threads_alone()
         job = await run_on_all(transport, self._job_with_files)
-        with CachedFiles(job) as cache, self.manager.job.release_on_exit():
-            job = await cache.copy_files(transport)
+        with ExitStack() as copies, self.manager.job.release_on_exit():
+            job = await copy_to_cache(transport, job, copies)
             module, minima, trajectories = await run_on_all(transport, partial(self._load_points, job))
             await run_on_all(transport, partial(place_model, module, device))
             samples = await run_on_all(transport, partial(_read_samples, job, module, self.options.samples))

@@ -6,17 +6,19 @@ import copy
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import pairwise
 
 import numpy as np
 
 from nnlo.algos import Pattern
 from nnlo.checkpoint.store import CheckpointStore
-from nnlo.comm.agreement import raise_on_all, run_and_broadcast, run_on_all
+from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_broadcast, run_on_all, try_call
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.transport import VirtualTransport
+from nnlo.data.arrays.names import DataNames
 from nnlo.data.base import Data
 from nnlo.data.batches.sequential import plan_sequential_loader
-from nnlo.data.buffer import count_most_samples
+from nnlo.data.buffer import count_most_samples, map_arrays
 from nnlo.data.cut import BatchCut, warn_of_uneven_parts
 from nnlo.data.datasets.layout import UNPREPARED, BatchLayout
 from nnlo.data.datasets.loader import DatasetLoader, DatasetOrder, SampledOrder, count_epoch
@@ -29,9 +31,10 @@ from nnlo.data.loader import IndexedLoader, RowsLoader, mix_seed
 from nnlo.data.order.balance import LabelSample, has_simple_labels, label_skew, read_label_groups
 from nnlo.data.order.replay_check import ReplayCheck
 from nnlo.data.order.shuffle import SequentialOrder, WindowShuffle, count_training_batches
-from nnlo.data.partition import Classes, DataSplit, SampleSubset, read_classes, restrict_split
+from nnlo.data.partition import Classes, DataSplit, SampleSubset, read_classes, restrict_split, select_classes
 from nnlo.data.plan import BatchRange, FileSource, ProbeBatch, TrainingDataPlan
 from nnlo.data.scheduler import BatchLocator, even_share
+from nnlo.data.sources import reorder_columns
 from nnlo.data.split import FileSplit, split_index
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import raise_if_io_error
@@ -45,14 +48,8 @@ from nnlo.manager.data_probe import (
     read_first_rows,
     read_on_all,
 )
-from nnlo.manager.order.file_samples import (
-    read_first_unit,
-    select_classes_on_all,
-    share_classes,
-    share_first_rows,
-    share_labels,
-)
 from nnlo.manager.setup.generator_setup import plan_generator
+from nnlo.manager.sharing import all_gather_tensors
 from nnlo.model import user_code
 from nnlo.training.job import BUFFER_BYTES
 from nnlo.training.plan.job_plan import JobPlan
@@ -122,19 +119,18 @@ async def index_training_data(
             raise
     if job.config.data_loading.classes is not None and index.samples:
         index = await select_classes_on_all(transport, data, index, job.config.data_loading.classes)
-    held_out = None
+    if job.config.train_split is None:
+        return index, None
     if isinstance(job.config.train_split, StratifiedFold) and index.samples:
         return await _split_by_classes(transport, job, data, index, job.config.train_split)
-    if job.config.train_split is not None:
-        kept = {}
-        if job.earlier_split.get("files"):  # the files that rank 0 recognizes keep their splits from earlier trainings
-            splits = await run_and_broadcast(transport, partial(find_kept_splits, job, data, index))
-            kept = {file: FileSplit(*split) for file, split in zip(index.files, splits, strict=True) if split}
-        shares = await run_on_all(transport, partial(_split_samples, job, index, kept))
-        if isinstance(data, DatasetData):
-            return _scatter_split(job, index, shares[1])
-        index, held_out = (restrict_split(index, share) for share in shares)
-    return index, held_out
+    kept = {}
+    if job.earlier_split.get("files"):  # the files that rank 0 recognizes keep their splits from earlier trainings
+        splits = await run_and_broadcast(transport, partial(find_kept_splits, job, data, index))
+        kept = {file: FileSplit(*split) for file, split in zip(index.files, splits, strict=True) if split}
+    trained, held_out = await run_on_all(transport, partial(_split_samples, job, index, kept))
+    if isinstance(data, DatasetData):
+        return _scatter_split(job, index, held_out)
+    return restrict_split(index, trained), restrict_split(index, held_out)
 
 
 async def _split_by_classes(
@@ -145,7 +141,7 @@ async def _split_by_classes(
     if is_dataset:
         classes = await read_on_all(transport, partial(read_classes, data, index, STRATIFIED_FLAG))
     else:
-        classes = await share_classes(transport, data, index, STRATIFIED_FLAG)
+        classes = await _share_classes(transport, data, index, STRATIFIED_FLAG)
     seed = derive_seed(job.held_out_seed, SeedPurpose.SPLIT)
     is_held_out = await run_on_all(transport, partial(fold.find_held_out, index, classes, seed, is_dataset))
     return SampleSubset.where(index, ~is_held_out), SampleSubset.where(index, is_held_out)
@@ -187,6 +183,7 @@ async def _plan_dataset(transport: Transport, job: JobPlan, data: DatasetData) -
         plan = await run_on_all(transport, partial(_plan_sampler, job, data, index, sample, reading, transport.rank))
     else:
         plan = replace(await _plan_order(transport, job, data, index, sample, reading), held_out=held_out)
+    plan = replace(plan, files_digest=index.digest, order=f"{DATASET_ORDER}{plan.locator.stride}")
     if not collates_whole:
         return plan
     if job.has_teams:
@@ -211,10 +208,7 @@ async def _plan_order(
     own_index = parts[data.worker] if parts else index
     seed = derive_seed(job.seed, SeedPurpose.SHUFFLE, data.worker if parts else 0)
     locator = _make_locator(job, data, pools)
-    stride = locator.stride
-    make_loader = partial(
-        DatasetLoader, data, DatasetOrder(data, own_index, seed), stride=stride, locator=locator, reading=reading
-    )
+    trained = DatasetOrder(data, own_index, seed)
     is_worker = job.topology.nodes[transport.rank].worker
     order = DatasetOrder(data, own_index if is_worker else index, seed, trains=False)
     share = (0, order.batches)
@@ -225,10 +219,8 @@ async def _plan_order(
         epoch_batches=pools,
         batches_per_assignment=max(1, index.samples // data.batch_size),
         sample=sample,
-        make_loader=make_loader,
+        make_loader=partial(DatasetLoader, data, trained, stride=locator.stride, locator=locator, reading=reading),
         accuracy_batches=BatchRange(partial(DatasetLoader, data, order, reading=reading), *share),
-        files_digest=index.digest,
-        order=f"{DATASET_ORDER}{stride}",
         locator=locator,
         index=index,
     )
@@ -253,7 +245,6 @@ def _plan_sampler(
         order = SampledOrder(sampler, mix_seed(seed, data.worker), turn=(data.worker, data.num_workers))
         pools = tuple(len(range(node, whole.batches, data.num_workers)) for node in range(data.num_workers))
     locator = replace(_make_locator(job, data, pools), count_batches=order.count_batches)
-    stride = locator.stride
     share = (0, whole.batches)
     if job.topology.nodes[rank].worker:
         share = even_share(whole.batches, data.worker, data.num_workers)
@@ -262,10 +253,8 @@ def _plan_sampler(
         epoch_batches=pools,
         batches_per_assignment=whole.batches,
         sample=sample,
-        make_loader=partial(DatasetLoader, data, order, stride=stride, locator=locator, reading=reading),
+        make_loader=partial(DatasetLoader, data, order, stride=locator.stride, locator=locator, reading=reading),
         accuracy_batches=BatchRange(partial(DatasetLoader, data, whole, reading=reading), *share),
-        files_digest=index.digest,
-        order=f"{DATASET_ORDER}{stride}",
         locator=locator,
         digest_order=sampler.digest,
         replay_check=ReplayCheck(),
@@ -296,8 +285,8 @@ async def _plan_files(transport: Transport, job: JobPlan, data: Data) -> Trainin
     index, held_out = await index_training_data(transport, job, data)
     data.label_observer = None
     await run_on_all(transport, partial(require_samples, index, _count_readers(job), "--train-data"))
-    labels = await share_labels(transport, counted, index) if data.whole_files else None
-    sample = await share_first_rows(transport, data, index)
+    labels = await _share_labels(transport, counted, index) if data.whole_files else None
+    sample = await _share_first_rows(transport, data, index)
     if held_out and transport.rank == 0 and is_classification(job) and has_simple_labels(sample.y):
         _warn_of_uneven_split(job, data, labels, index, held_out)
     capacity = job.config.data.shuffle_buffer or count_buffer_capacity(data, index, sample)
@@ -306,7 +295,7 @@ async def _plan_files(transport: Transport, job: JobPlan, data: Data) -> Trainin
     node = job.topology.nodes[transport.rank]
     classes = None
     if job.data_split and job.data_split.needs_classes:
-        classes = await share_classes(transport, data, index, f"--data-split {job.data_split}")
+        classes = await _share_classes(transport, data, index, f"--data-split {job.data_split}")
     parts = await run_on_all(transport, partial(_partition_samples, job, data, index, classes))
     own_index = parts[data.worker] if parts else index
     seed = derive_seed(job.seed, SeedPurpose.SHUFFLE, data.worker if parts else 0)
@@ -414,7 +403,7 @@ def count_buffer_capacity(data: Data, index: SampleIndex, sample: ProbeBatch) ->
 
 def count_least_window(data: Data, index: SampleIndex, sample: ProbeBatch) -> int:
     """The smallest window for reading files in order without decoding a chunk many times, as far as memory allows."""
-    return min(read_first_unit(data, index), count_most_samples(sample.bytes_per_sample))
+    return min(_read_first_unit(data, index), count_most_samples(sample.bytes_per_sample))
 
 
 def _count_readers(job: JobPlan) -> int:
@@ -449,3 +438,68 @@ def copy_for_worker(data: Data, worker: int, num_workers: int, files: list[str])
     shard.num_workers = num_workers
     shard.file_names = files[worker::num_workers]
     return shard
+
+
+def order_columns(job: JobPlan, known: DataNames) -> JobPlan:
+    """Return the job whose training and validation data have their columns in the order of the `known` names."""
+    data = reorder_columns(job.data, known)
+    val_data = data if job.val_data is job.data else reorder_columns(job.val_data, known)
+    return job.add(data=data, val_data=val_data)
+
+
+# The few samples and labels that the set-up needs of files are shared, so that not every rank decodes them.
+
+
+async def _share_first_rows(transport: Transport, data: Data, index: SampleIndex) -> ProbeBatch:
+    """`read_first_rows`, as rank 0 reads them: they cost a whole chunk or file. Raises DataError on every rank."""
+
+    def read() -> tuple[object, ...] | None:
+        if transport.rank:
+            _read_first_unit(data, index)  # which fails on a host that lacks the file
+            return None
+        sample = read_first_rows(data, index)
+        own = partial(map_arrays, function=lambda rows: np.asarray(rows).copy())  # a view has its whole file behind it
+        return own(sample.x), own(sample.y), sample.feature_names
+
+    x, y, names = (await all_gather_tensors(transport, await run_on_all(transport, read)))[0]
+    return ProbeBatch(x, y, data.schema, feature_names=names)
+
+
+def _read_first_unit(data: Data, index: SampleIndex) -> int:
+    """The number of samples that are decoded together: those of a chunk of the first file, or of the largest file."""
+    if data.whole_files:
+        return index.max_file_samples
+    file, _, _ = next(index.parts(0, 1))
+    return min(data.chunk_rows(file), index.max_file_samples)
+
+
+async def _share_classes(transport: Transport, data: Data, index: SampleIndex, flag: str) -> Classes:
+    """`read_classes`, with each file read by the rank that has inspected it. Raises DataError on every rank."""
+    own_files = list(enumerate(pairwise((0, *index.ends))))[transport.rank :: transport.size]
+
+    def read() -> dict[int, Classes]:
+        return {number: read_classes(data, index, flag, span) for number, span in own_files if span[0] < span[1]}
+
+    results, fault = await run_on_all(transport, partial(try_call, read))
+    has_failed = await all_gather_object(transport, fault is not None)
+    if any(has_failed):  # usually all files have the same fault, so one rank reports it
+        await raise_on_all(transport, fault if transport.rank == has_failed.index(True) else None)
+    by_file: dict[int, Classes] = {}
+    for share in await all_gather_tensors(transport, results[0]):
+        by_file.update(share)
+    return np.concatenate([by_file[number] for number in sorted(by_file)])
+
+
+async def select_classes_on_all(transport: Transport, data: Data, index: SampleIndex, text: str) -> SampleIndex:
+    """`select_classes`, for which the ranks share the reading of files. Raises DataError on every rank."""
+    if isinstance(data, DatasetData):
+        return await read_on_all(transport, partial(select_classes, data, index, text))
+    classes = await _share_classes(transport, data, index, f"--classes {text}")
+    return await run_on_all(transport, partial(select_classes, data, index, text, classes))
+
+
+async def _share_labels(transport: Transport, labels: LabelSample, index: SampleIndex) -> LabelSample | None:
+    """Complete `labels` with those of the files that other ranks have counted; None if those of a file are missing."""
+    for share in await all_gather_object(transport, labels.by_file):
+        labels.by_file.update(share)
+    return labels if labels.covers(index) else None

@@ -16,10 +16,12 @@ from torch import nn
 
 from nnlo.adapter import WrappedOptimizer, adapter_of
 from nnlo.algos import Pattern
+from nnlo.checkpoint.take_over import earlier_fingerprint
 from nnlo.combinations import GPU, GROUPS, TORCH_OPTIMIZER
-from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
+from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_broadcast, run_on_all
 from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.comm.virtual.local import LocalTransport
+from nnlo.data.arrays.names import DataNames, has_other_order
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.errors import OptionsError
 from nnlo.manager.data_probe import read_first_batch
@@ -41,6 +43,7 @@ from nnlo.model.inspect.state import SavedState, list_declared
 from nnlo.model.local_state import LocalState
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.sync_norm.layers import SyncNorms, list_norms
+from nnlo.model.weight_files import get_trained_names
 from nnlo.observer import Feature, Observer
 from nnlo.optim import OptimizerSpec, groups_of
 from nnlo.optim.flat_optimizer import can_share_state, state_bytes
@@ -94,8 +97,28 @@ async def plan_exchange(transport: Transport, job: JobPlan, device: str) -> tupl
 
 async def plan_data(transport: Transport, job: JobPlan) -> tuple[TrainingDataPlan, ValidationDataPlan | None]:
     """Plan the batches of training and of validation."""
-    train_data = await (job.kind.plan_data or plan_training_data)(transport, job)
-    return train_data, await _plan_validation(transport, job, train_data)
+    train = await (job.kind.plan_data or plan_training_data)(transport, job)
+    if job.request.validate_every == 0:  # which turns validation off
+        return train, None
+    return train, await plan_validation_data(transport, job, train.held_out, train.sample, train.samples)
+
+
+async def find_earlier_order(transport: Transport, job: JobPlan, module: nn.Module, names: DataNames) -> DataNames:
+    """Return the names of an earlier training whose columns were in another order than in `names`; else nothing.
+
+    The earlier training is the run that the job resumes, or else the one that the weights of `module` are from.
+    Every rank must call this.
+    """
+
+    def find() -> DataNames:
+        if not names:
+            return {}
+        resumed = earlier_fingerprint(job.config.checkpoints.source, job.config.replay.replay) or {}
+        known: DataNames = resumed.get("provenance", {}).get("names") or get_trained_names(module)
+        return known if has_other_order(names, known) else {}
+
+    earlier: DataNames = await run_and_broadcast(transport, find)
+    return earlier
 
 
 async def plan_collation(
@@ -106,16 +129,9 @@ async def plan_collation(
     if collates_anew and job.data.makes_batches:
         train_data = collate_stream_whole(job, train_data, warns=transport.rank == 0)
     elif collates_anew or job.needs_all_samples:
-        train_data = await plan_training_data(transport, job)
-        val_data = await _plan_validation(transport, job, train_data)
+        train_data, val_data = await plan_data(transport, job)
     train_data = plan_training_collation(job, replace(train_data, first_batch=None, first_samples=()))
     return train_data, val_data and plan_validation_collation(job, val_data).without_sample_rows()
-
-
-async def _plan_validation(transport: Transport, job: JobPlan, train: TrainingDataPlan) -> ValidationDataPlan | None:
-    if job.request.validate_every == 0:  # which turns validation off
-        return None
-    return await plan_validation_data(transport, job, train.held_out, train.sample, train.samples)
 
 
 def follow_keras(job: JobPlan, module: nn.Module, sample: ProbeBatch | None, warns: bool) -> JobPlan:

@@ -40,7 +40,7 @@ from nnlo.data.lists import FileList
 from nnlo.errors import NnloError, OptionsError
 from nnlo.logs import LOG, RunWarnings, announce
 from nnlo.manager.check_data import check_job_data
-from nnlo.manager.data_cache import CachedFiles
+from nnlo.manager.data_cache import copy_to_cache
 from nnlo.manager.data_probe import inspect_ahead
 from nnlo.manager.devices import DeviceAssignment, options_for_algorithm, take_devices
 from nnlo.manager.facts import check_facts
@@ -169,8 +169,8 @@ class Session:
     async def check_data(self, transport: Transport) -> list[str]:
         """Check all files; returns the lines of the report."""
         job = await self.find_files(transport, JobPlan.of(self.job))
-        with CachedFiles(job) as cache, redirect_default_device("cpu"):
-            return await check_job_data(transport, await cache.copy_files(transport), job)
+        with ExitStack() as copies, redirect_default_device("cpu"):
+            return await check_job_data(transport, await copy_to_cache(transport, job, copies), job)
 
     async def check_stored_mode(self, transport: Transport) -> None:
         """Raise NeedsDownpour if the mode is open, and the run to resume or to replay has not split its batches."""

@@ -18,7 +18,6 @@ from nnlo.data.datasets.loader import BatchOrder, DatasetLoader, RecutOrder, mak
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.index import SampleIndex
 from nnlo.data.order.shuffle import SequentialOrder
-from nnlo.data.partition import select_classes
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan, ValidationDataPlan, ValidationSource
 from nnlo.data.sources import find_names, has_own_batches
 from nnlo.errors import DataError, OptionsError
@@ -29,12 +28,12 @@ from nnlo.manager.data_setup import (
     copy_for_worker,
     count_buffer_capacity,
     count_least_window,
+    order_columns,
     plan_training_data,
     require_full_batch,
     require_samples,
+    select_classes_on_all,
 )
-from nnlo.manager.order.columns import order_columns
-from nnlo.manager.order.file_samples import select_classes_on_all
 from nnlo.manager.provenance import check_held_out, fingerprint_training_data
 from nnlo.manager.setup.generator_setup import plan_generator_validation
 from nnlo.model import ModelPytorch
@@ -83,7 +82,7 @@ async def plan_validation_data(
             data.sampler.start(derive_seed(job.seeds.split, SeedPurpose.SPLIT), 1)
         index = held_out or await count_dataset(transport, data, flag)
         if job.config.data_loading.classes is not None and held_out is None:
-            index = await read_on_all(transport, partial(select_classes, data, index, job.config.data_loading.classes))
+            index = await select_classes_on_all(transport, data, index, job.config.data_loading.classes)
         return await read_on_all(transport, partial(_plan_dataset_validation, job, data, index))
     if not job.val_files and held_out is None:
         if job.val_data is not job.data:

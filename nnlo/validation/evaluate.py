@@ -35,10 +35,10 @@ from nnlo.data.plan import ProbeBatch, ValidationDataPlan
 from nnlo.data.sources import find_names
 from nnlo.errors import OptionsError, describe_error
 from nnlo.logs import LOG, warn_once
-from nnlo.manager.data_cache import CachedFiles
+from nnlo.manager.data_cache import copy_to_cache
+from nnlo.manager.data_setup import order_columns
 from nnlo.manager.devices import take_devices
 from nnlo.manager.export.exporter import make_exporter
-from nnlo.manager.order.columns import order_columns
 from nnlo.manager.setup.lightning import attach_stand_ins
 from nnlo.manager.setup.loss_rule import needs_whole_batch, read_as_one_batch
 from nnlo.manager.setup.own_model import build_model, place_loss_modules
@@ -109,8 +109,8 @@ class Evaluator:
         if self.job.config.train_split is None and not self._counts_labels:
             self.job = self.job.add(train_files=[])  # not read, so not copied to the cache either
         await self._choose_ranks()
-        with CachedFiles(self.job) as cache, ExitStack() as loan:
-            self.job = await cache.copy_files(transport)
+        with ExitStack() as loan:
+            self.job = await copy_to_cache(transport, self.job, loan)
             assignment = await take_devices(
                 self.world, transport, self.job.config.devices, self._ranks, keeps_trained=True
             )

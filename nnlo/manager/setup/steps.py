@@ -27,9 +27,9 @@ from nnlo.data.sources import find_names
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import announce_if_slow
 from nnlo.manager import preflight
-from nnlo.manager.data_cache import CachedFiles
+from nnlo.manager.data_cache import copy_to_cache
+from nnlo.manager.data_setup import order_columns
 from nnlo.manager.facts import warn_of_unread_options
-from nnlo.manager.order.columns import find_earlier_order, order_columns
 from nnlo.manager.order.generator_state import start_generator, start_replay_check
 from nnlo.manager.order.sample_order import choose_order
 from nnlo.manager.outputs import prepare_exports
@@ -165,11 +165,10 @@ async def set_up(
     # 1. Find the files, and follow the run that this job resumes or replays.
     job = await session.find_files(transport, job, needs_val_files=rank == 0)  # train_files, val_files, inspected, ...
     job = await follow_file_order(transport, job)  # train_files, file_listing
-    cache = copies.enter_context(CachedFiles(job))
     if is_fit and (rank == 0 or node.worker):
         loan.enter_context(redirect_default_device(device))
     with if_slow("copying the data files"):
-        job = await cache.copy_files(transport)  # train_files, val_files
+        job = await copy_to_cache(transport, job, copies)  # train_files, val_files
         job = await follow_earlier_run(transport, job, loan)  # earlier, seeds, algo, scale, loss_rule, division
     job = job.add(earlier_split=await find_training_split(transport, job))
 
@@ -183,7 +182,7 @@ async def set_up(
         module = await borrow_model(transport, job, loan)
         old_views = OldViews(list_models(job, rank, module) if is_fit else [])
         names = find_names(job.data, train_data.sample)
-        if is_fit and (trained_names := await find_earlier_order(transport, job, module, names)):
+        if is_fit and (trained_names := await preflight.find_earlier_order(transport, job, module, names)):
             job = order_columns(job, trained_names)  # data, val_data
             with if_slow("inspecting the data"):
                 train_data, val_data = await preflight.plan_data(transport, job)

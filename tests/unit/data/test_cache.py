@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+from contextlib import ExitStack
 from pathlib import Path
 
 import h5py
@@ -17,7 +18,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.data import cache
 from nnlo.data.cache import LOCK, PREFIX, CacheSettings, CopyCommand, RunFolder
 from nnlo.errors import DataError, OptionsError
-from nnlo.manager.data_cache import CachedFiles
+from nnlo.manager.data_cache import copy_to_cache
 from nnlo.training.plan.job_plan import JobPlan
 from tests.support.jobs import Built
 
@@ -273,8 +274,8 @@ def four_ranks(data, copies):
     manager.close()
 
     async def main(transport):
-        with CachedFiles(job) as cached:
-            found = await cached.copy_files(transport)
+        with ExitStack() as copies:
+            found = await copy_to_cache(transport, job, copies)
             seen.append(found.train_files)
             assert all(map(os.path.isfile, found.train_files))
             await transport.all_gather_bytes(b"")
