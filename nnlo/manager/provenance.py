@@ -230,10 +230,9 @@ def _fingerprint_as_trained(job: JobPlan, plan: TrainingDataPlan, own: DataFinge
 
 def _fingerprint_samples(job: JobPlan, plan: TrainingDataPlan) -> DataFingerprint:
     data = unsharded_copy(job)
-    sample = plan.sample
-    if plan.source is None or plan.index is None or sample is None:
+    if plan.source is None or plan.index is None or plan.sample is None:
         return fingerprint_data(data)
-    return fingerprint_files(plan.source.data, plan.index, sample.bytes_per_sample)
+    return fingerprint_files(plan.source.data, plan.index, plan.sample.bytes_per_sample)
 
 
 def fingerprint_files(data: Data, index: SampleIndex, sample_bytes: int) -> DataFingerprint:

@@ -316,7 +316,16 @@ class Session:
         """Open the file of `--record` or `--replay`; returns the order in which rank 0 receives messages."""
         if job.config.replay.record is None and job.config.replay.replay is None:
             return MessageOrder()
-        header = self._describe_run(job, context, transport.size, threads)
+        # The header that --record stores, and --replay compares.
+        device_options = self.job.config.devices.recorded()
+        settings = {**self.settings, **job.algo.recorded()}  # the set-up may have chosen the optimizer
+        header = flatten_settings({name: value for name, value in settings.items() if name not in device_options})
+        header |= {"ranks": transport.size, "threads": threads, "checkpoints": str(context.checkpointing)}
+        if job.is_pipelined and job.earlier.keeps_pipeline:
+            header[WHOLE_PIPELINE] = True
+        if context.layout.norms:
+            header[FOLLOWS_BATCHES] = True
+        header |= fingerprint(job, context.layout, context.train_data, context.provenance, as_earlier=True)
         return await run_on_rank_zero(transport, partial(open_message_order, job, header)) or MessageOrder()
 
     def adapt_to_group(self, transport: Transport, job: JobPlan, context: RankContext, connection: ExitStack) -> None:
@@ -375,18 +384,6 @@ class Session:
         is_hosted = transport.shares_process and transport.rank == 0  # it has no threads but the first worker's
         own = 0 if is_hosted else set_threads(transport.rank, places, masters)
         return await all_gather_object(transport, own)
-
-    def _describe_run(self, job: JobPlan, context: RankContext, ranks: int, threads: list[int]) -> dict[str, Any]:
-        """The header that --record stores, and --replay compares."""
-        device_options = self.job.config.devices.recorded()
-        settings = {**self.settings, **job.algo.recorded()}  # the set-up may have chosen the optimizer
-        header = flatten_settings({name: value for name, value in settings.items() if name not in device_options})
-        header |= {"ranks": ranks, "threads": threads, "checkpoints": str(context.checkpointing)}
-        if job.is_pipelined and job.earlier.keeps_pipeline:
-            header[WHOLE_PIPELINE] = True
-        if context.layout.norms:
-            header[FOLLOWS_BATCHES] = True
-        return header | fingerprint(job, context.layout, context.train_data, context.provenance, as_earlier=True)
 
     def _begin_history(self, transport: Transport, start: Start, ready: ReadyRank) -> History:
         job, context = ready.job, ready.context

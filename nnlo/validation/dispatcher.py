@@ -136,19 +136,18 @@ class PieceDispatcher:
             if link is None or link.version != shared.version:
                 sending_seconds = (shared.invited + 1) * self._weights_bytes / _BYTES_PER_SECOND
                 if shared.invited < shared.batches_left and shared.seconds_left > _MIN_SECONDS + 2 * sending_seconds:
-                    self._invite(link or self._open(peer, shared), shared)
+                    self._invite(peer, shared)
             elif left := shared.batches_left:
                 fitting = len(link.channel.incoming) // (2 * shared.score_bytes)
                 count = max(1, min(fitting, left // (2 * (shared.invited + 1))))
                 self._request(link, shared.assign(count), count)
 
-    def _open(self, peer: int, shared: SharedPass) -> _Link:
-        channel = self._transport.channel(peer, tags.VALIDATION, max(_ANSWER_BYTES, 4 * shared.score_bytes))
-        self._links[peer] = _Link(channel, self._transport.channel(peer, tags.VALIDATION_WEIGHTS, HEADER_BYTES))
-        return self._links[peer]
-
-    def _invite(self, link: _Link, shared: SharedPass) -> None:
+    def _invite(self, peer: int, shared: SharedPass) -> None:
         """Send a worker the weights, with which it is to compute the batch that is compared."""
+        if peer not in self._links:
+            channel = self._transport.channel(peer, tags.VALIDATION, max(_ANSWER_BYTES, 4 * shared.score_bytes))
+            self._links[peer] = _Link(channel, self._transport.channel(peer, tags.VALIDATION_WEIGHTS, HEADER_BYTES))
+        link = self._links[peer]
         if self._weights is None or not shared.invited:
             if self._weights is None or not all(send.ready for send in self._sends):
                 self._weights = Arena(self._layout, 0, self._transport.alloc(self._weights_bytes))

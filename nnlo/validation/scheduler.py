@@ -14,7 +14,6 @@ from nnlo.adapter import adapter_of
 from nnlo.comm.background import run_now
 from nnlo.comm.base import Task, Transport, Waitable
 from nnlo.comm.virtual.transport import VirtualTransport
-from nnlo.data.loader import GeneratorLoader
 from nnlo.logs import LOG
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.controller import TrainingController
@@ -125,19 +124,7 @@ class ValidationScheduler:
         centre = _find_centre_to_validate(transport, job, context, callbacks)
         self.validates_centre = centre is not None
         self.model = ValidationModel(context.module, context.layout, centre)
-        dtype = context.layout.input_dtype
-        val_data = _open_val_data(job, context, history)
-        val_loader = val_data.open_loader() if val_data else None
-        train_loader = None
-        if job.config.training.model_accuracy:
-            train_loader = context.train_data.accuracy_batches.make_loader(dtype)
-        is_generated = isinstance(val_loader, GeneratorLoader) and job.loss.step.validation is None
-        sample = None
-        if is_generated and context.train_data.sample:
-            sample = context.train_data.sample.to_batch(dtype)
-        self.validator = Validator(
-            context.module, job.loss, job.metrics, val_data, train_loader, context.turn is not None, job.seed, sample
-        )
+        self.validator = Validator(job, context, _open_val_data(job, context, history))
         self._shared_state = context.local_state if context.turn else None
         self.on_finished: Callable[[], None] | None = None
         allows_one_thread = context.device != HOST and not has_streams(context.device)
@@ -153,7 +140,7 @@ class ValidationScheduler:
         )
         self.dispatcher = self.ranks.dispatcher
         self._lost_workers = len(history["lost"])
-        self._has_val_data = val_loader is not None
+        self._has_val_data = context.val_data is not None
         self._validates_within_epochs = self._has_val_data and job.validate_every is not None
         self._validation_freq = (job.config.training.validation_freq or 1) if self._has_val_data else 1
         self._signals = context.signals

@@ -32,6 +32,7 @@ from nnlo.tensors.staging import Staging
 T = TypeVar("T")
 
 
+@dataclass(eq=False)
 class Scorer:
     """One rank's part in one pass over some data, with the model and the loss on one device.
 
@@ -42,32 +43,26 @@ class Scorer:
         check: Is called before each batch, and may end the pass by an exception.
     """
 
-    def __init__(
-        self,
-        module: nn.Module,
-        loss: Loss,
-        metrics: Sequence[Metric],
-        seed: int | None,
-        check: Callable[[], None] | None = None,
-    ) -> None:
-        self.module = module
-        self.metrics = metrics
-        self.loss = loss
-        self.tracker = loss.step.tracker
-        self.device = device_of(module)
-        self.evaluation = Evaluation(loss, metrics)
+    module: nn.Module
+    loss: Loss
+    metrics: Sequence[Metric]
+    seed: int | None
+    check: Callable[[], None] | None = None
+
+    def __post_init__(self) -> None:
+        self.tracker = self.loss.step.tracker
+        self.device = device_of(self.module)
+        self.evaluation = Evaluation(self.loss, self.metrics)
         self.watch_next: Callable[[], AbstractContextManager[object]] = nullcontext  # for one batch
-        self._seed = seed
-        self._check = check
         use_device(self.device)  # a validation may have a thread of its own
         self._staging = Staging(self.device)
 
     def begin_batch(self, number: int, batch: Batch) -> tuple[Any, Any]:
         """Seed the generators for the batch with this number in the pass; returns its `x` and `y` on the device."""
-        if self._check:
-            self._check()
-        if self._seed is not None:
-            RngState.seed(self._seed + number)
+        if self.check:
+            self.check()
+        if self.seed is not None:
+            RngState.seed(self.seed + number)
         return move_batch(self._staging, (batch.x, batch.y))
 
     def hand_scores(self, number: int, batch: Batch, take: Callable[[BatchScore], None]) -> None:

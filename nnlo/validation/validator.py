@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol
 from torch import nn
 
 from nnlo.comm.base import run_steps
-from nnlo.data.loader import Batch, BatchLoader
+from nnlo.data.loader import Batch, BatchLoader, GeneratorLoader
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.logs import LOG
 from nnlo.model import Loss, Metric
@@ -20,10 +20,12 @@ from nnlo.model.inspect.state import preserve_state
 from nnlo.model.metrics import DatasetMetric
 from nnlo.model.replica import evaluate_on_device
 from nnlo.model.step import eval_without_grad
+from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import has_random_draws, isolated_rng
 from nnlo.runtime.worker_info import ModelContext, WorkerInfo
 from nnlo.tensors.named import list_parts
 from nnlo.tensors.placement import HOST, deep_copy, device_of
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import SeedPurpose, derive_seed
 from nnlo.validation.dispatcher import SharedPass
 from nnlo.validation.model import ValidationModel
@@ -54,53 +56,43 @@ class Validator:
     It works with copies of the loss and the metrics, apart from the model's loss modules. If it is exclusive, or a
     first batch shows that it draws random numbers, each pass gets the same ones, from a stream of its own.
 
-    Args:
-        train_loader: The training data, if they are to be evaluated too.
-        is_exclusive: Whether this process trains the same module.
-        sample: A batch to probe with in place of the first validation batch, which would start a user's generator.
-
     Attributes:
         locate: Gives what `get_worker_info()` returns in the next validation.
         cancelled: Set to end an evaluation early whose result is no longer needed.
         is_exclusive: Whether the process must not train meanwhile, since they would share generators or objects.
     """
 
-    def __init__(
-        self,
-        module: nn.Module,
-        loss: Loss,
-        metrics: tuple[Metric, ...],
-        val_data: BatchFallback | None,
-        train_loader: BatchLoader | None = None,
-        is_exclusive: bool = False,
-        seed: int = 0,
-        sample: Batch | None = None,
-    ) -> None:
-        self._module = module
-        self._originals = (loss, metrics)
-        self._loss = loss
-        self._metrics = metrics
-        self._seed = derive_seed(seed, SeedPurpose.VALIDATION)
+    def __init__(self, job: JobPlan, context: RankContext, val_data: BatchFallback | None) -> None:
+        dtype = context.layout.input_dtype
+        val_loader = val_data.open_loader() if val_data else None
+        self._train_loader = None
+        if job.config.training.model_accuracy:
+            self._train_loader = context.train_data.accuracy_batches.make_loader(dtype)
+        sample = None  # to probe with in place of the first validation batch, which would start a user's generator
+        if isinstance(val_loader, GeneratorLoader) and job.loss.step.validation is None and context.train_data.sample:
+            sample = context.train_data.sample.to_batch(dtype)
+        self._module = context.module
+        self._loss, self._metrics = self._originals = (job.loss, job.metrics)
+        self._seed = derive_seed(job.seed, SeedPurpose.VALIDATION)
         self.val_data = val_data
-        self._train_loader = train_loader
         self._passes = 0
         self.extra_models: ExtraModels | None = None
         self.locate: Callable[[], WorkerInfo] = WorkerInfo
         self.cancelled = False
-        self.is_exclusive = is_exclusive or loss.step.tracker is not None
-        val_loader = val_data.open_loader() if val_data else None
-        loaders = [loader for loader in (val_loader, train_loader) if loader is not None]
+        shares_module = context.turn is not None  # with a worker in this process
+        self.is_exclusive = shares_module or job.loss.step.tracker is not None
+        loaders = [loader for loader in (val_loader, self._train_loader) if loader is not None]
         if loaders:
             self.copy_objects()
-        elif unmeasured := [metric.name for metric in metrics if isinstance(metric, DatasetMetric)]:
+        elif unmeasured := [metric.name for metric in job.metrics if isinstance(metric, DatasetMetric)]:
             LOG.warning("only validation measures %s: give --val-data or --train-split", ", ".join(unmeasured))
         probes = [partial(self._probe_validation, val_data, sample)] if val_data else []
-        if train_loader is not None:
-            probes.append(partial(self._probe, train_loader.iter_batches(0)))
-        self._draws = is_exclusive or any(loader.draws_random_numbers for loader in loaders)
-        with ModelContext(WorkerInfo) as context:
+        if self._train_loader is not None:
+            probes.append(partial(self._probe, self._train_loader.iter_batches(0)))
+        self._draws = shares_module or any(loader.draws_random_numbers for loader in loaders)
+        with ModelContext(WorkerInfo) as probing:
             self._draws = self._draws or any(has_random_draws(partial(_try_quietly, probe)) for probe in probes)
-        self._asks_for_progress = context.was_asked  # which only rank 0 knows
+        self._asks_for_progress = probing.was_asked  # which only rank 0 knows
         self.is_exclusive |= self._draws
 
     def copy_objects(self) -> None:

@@ -129,20 +129,14 @@ class StateReader:
 
 
 class StateGiver:
-    """The first worker's end, over MPI. `module` and `constants` are as for `StateReader`.
+    """The first worker's end, over MPI, in the group of rank 0 and the workers."""
 
-    Args:
-        transport: The group of rank 0 and the workers.
-        follows_attributes: Whether to offer the state for plain attributes that have not changed yet.
-    """
-
-    def __init__(
-        self, transport: Transport, module: nn.Module, constants: Collection[str], follows_attributes: bool = False
-    ) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext) -> None:
         self._transport = transport
-        self._module = module
-        self._reader = StateReader(module, constants)
-        self._has_constants = bool(constants) or (follows_attributes and has_constant_attributes(module))
+        self._module = context.module
+        constants = _list_constants(job, context)
+        self._reader = StateReader(context.module, constants)
+        self._has_constants = bool(constants) or (job.splits_batches and has_constant_attributes(context.module))
         self._requests = transport.channel(transport.peers[tags.MASTER], tags.STATE_REQUESTS, HEADER_BYTES)
         self._has_offered = False
 
@@ -181,11 +175,10 @@ def open_giver(transport: Transport, job: JobPlan, context: RankContext) -> Stat
     """Before a rank trains, make its state available to rank 0 if it is the first worker; a virtual one gets None."""
     if transport.id != _find_giver(transport, job):
         return None
-    constants = _list_constants(job, context)
     if isinstance(transport, VirtualTransport):
-        transport.group.handed[tags.WORKER_STATE] = StateReader(context.module, constants)
+        transport.group.handed[tags.WORKER_STATE] = StateReader(context.module, _list_constants(job, context))
         return None
-    return StateGiver(transport, context.module, constants, job.splits_batches)
+    return StateGiver(transport, job, context)
 
 
 class StateReceiver:

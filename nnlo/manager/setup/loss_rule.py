@@ -233,12 +233,18 @@ def _stay_local(gathering: _Gathering, reads_form: bool = True) -> _Gathering:
 
 def _needs_verdict(gathering: _Gathering, state: SavedState) -> bool:
     """Return whether the trial could change how batches are divided, or cause a warning."""
-    job = gathering.job
+    job, steps, _ = gathering
     is_decided = _divides(job) and job.division is not None and not job.loss.step.names
     is_decided |= bool(job.whole_reason) and not _accumulates(job)
     if is_decided or job.gather_loss is False:
         return False
-    return _can_compute_whole(job, state) or _may_warn(gathering, state)
+    if _can_compute_whole(job, state):
+        return True
+    # It may warn if only a trial can tell whether the loss is a mean.
+    if adapter_of(state.module).is_keras and not job.loss.step.training:  # for the terms of `add_loss`
+        return job.loss.reduction is not LossReduction.SEVERAL_MEANS
+    is_known = job.loss.reduction is not LossReduction.UNKNOWN and _can_defer(job, steps[0])
+    return not (is_known or isinstance(job.loss.step.training, TrialStep) or gathering.sees_batch)
 
 
 async def _compare_parts(
@@ -423,16 +429,6 @@ def _pools_norms(job: JobPlan, state: SavedState) -> bool:
 
 def _can_collate_whole(job: JobPlan) -> bool:
     return _divides(job) and job.config.sample_sizes is None and not job.config.ranks.fixed_micro_batches
-
-
-def _may_warn(gathering: _Gathering, state: SavedState) -> bool:
-    """Return whether only a trial can tell if the loss is a mean."""
-    job, steps, _ = gathering
-    if adapter_of(state.module).is_keras and not job.loss.step.training:  # for the terms of `add_loss`
-        return job.loss.reduction is not LossReduction.SEVERAL_MEANS
-    is_known = job.loss.reduction is not LossReduction.UNKNOWN and _can_defer(job, steps[0])
-    is_manual = isinstance(job.loss.step.training, TrialStep)
-    return not (is_known or is_manual or gathering.sees_batch)
 
 
 def plan_joining(job: JobPlan, steps: Sequence[StepFacts], calls_gather: bool) -> JobPlan:
