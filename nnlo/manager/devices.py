@@ -54,21 +54,13 @@ class VisibleDevices(NamedTuple):
 
 
 class DeviceAssignment(NamedTuple):
-    """What the ranks compute on.
+    """What the ranks compute on."""
 
-    Attributes:
-        devices: The device of each rank.
-        description: The assignment of GPUs as text; empty if no rank uses one.
-        gpu_models: The model of each GPU that the workers use.
-        unshared_gpus: The ranks that have a GPU to themselves, each with the model of that GPU.
-        ranks_on_own_device: The number of workers that use this rank's GPU; at least 1.
-    """
-
-    devices: list[str]
-    description: str
-    gpu_models: Sequence[str] = ()
-    unshared_gpus: Mapping[int, str] = {}
-    ranks_on_own_device: int = 1
+    devices: list[str]  # the device of each rank
+    description: str  # the assignment of GPUs as text; empty if no rank uses one
+    gpu_models: Sequence[str] = ()  # the model of each GPU that the workers use
+    unshared_gpus: Mapping[int, str] = {}  # the ranks that have a GPU to themselves, each with the model of that GPU
+    ranks_on_own_device: int = 1  # the number of workers that use this rank's GPU; at least 1
 
 
 def options_for_algorithm(options: DeviceArguments, algorithm: Algorithm, warns: bool) -> DeviceArguments:

@@ -101,21 +101,13 @@ class TrainingResult:
 
 
 class Start(NamedTuple):
-    """What the ranks settle before anything depends on the mode.
+    """What the ranks settle before anything depends on the mode. `training_master` may begin again with it."""
 
-    Attributes:
-        places: The host and the cores of each rank.
-        assignment: The device of each rank.
-        overwrite: The option, as it was before a restart has allowed the run to replace its own files.
-        tries_master: Whether the master trains only by default, so that a refusal is not final; see `training_master`.
-        idle_reason: Why the master does not train although it has a GPU to itself, for the log; else "".
-    """
-
-    places: list[Placement]
-    assignment: DeviceAssignment
-    overwrite: bool
-    tries_master: bool = False
-    idle_reason: str = ""
+    places: list[Placement]  # the host and the cores of each rank
+    assignment: DeviceAssignment  # the device of each rank
+    overwrite: bool  # the option, as it was before a restart has allowed the run to replace its own files
+    tries_master: bool = False  # whether the master trains only by default, so that a refusal is not final
+    idle_reason: str = ""  # why the master does not train although it has a GPU to itself, for the log; else ""
 
 
 class ReadyRank(NamedTuple):
@@ -130,31 +122,20 @@ class ReadyRank(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Session:
-    """What the manager's methods `train`, `evaluate` and `check_data` do on every rank.
-
-    Attributes:
-        train_list: Like `val_list`, the files as the user has named them.
-        settings: The settings in effect, as the history and a recorded run store them.
-        state: What the training shares with its callbacks.
-        signals: The signals that preempt the job.
-        unused_optimizer: The warning that the mode does not use the model's optimizer; "" if none is due.
-        with_downpour: Given the reason, returns the session of the same job with Downpour in place of shared batches.
-        may_choose_layout: Whether the devices are yet to decide if the master trains; see `training_master`.
-        earlier_start: What the ranks have settled before, if the training begins again in another layout.
-    """
+    """What the manager's methods `train`, `evaluate` and `check_data` do on every rank."""
 
     world: World
     job: Job
-    train_list: FileList
+    train_list: FileList  # like `val_list`, the files as the user has named them
     val_list: FileList
-    settings: Mapping[str, Any]
-    state: RunState
+    settings: Mapping[str, Any]  # the settings in effect, as the history and a recorded run store them
+    state: RunState  # what the training shares with its callbacks
     reporting: Reporting
-    signals: SignalCatcher
-    unused_optimizer: str
-    with_downpour: Callable[[str], Session]
-    may_choose_layout: bool
-    earlier_start: Start | None
+    signals: SignalCatcher  # the signals that preempt the job
+    unused_optimizer: str  # the warning that the mode does not use the model's optimizer; "" if none is due
+    with_downpour: Callable[[str], Session]  # given the reason, the same job's session with Downpour as its mode
+    may_choose_layout: bool  # whether the devices are yet to decide if the master trains; see `training_master`
+    earlier_start: Start | None  # what the ranks have settled before, if the training begins again in another layout
 
     async def evaluate(
         self, transport: Transport, exports: Mapping[str, Path], is_shared: bool, restores_model: bool = False

@@ -127,20 +127,14 @@ class ValidationLead:
 
 @dataclass(eq=False)
 class ValidationHelper:
-    """A worker's end.
+    """A worker's end."""
 
-    Args:
-        transport: The group of rank 0 and the workers.
-        spare: Memory of the weights' size that holds nothing between two rounds; None if there is none.
-        attributes: Repeats what callbacks have set.
-    """
-
-    transport: Transport
+    transport: Transport  # the group of rank 0 and the workers
     job: JobPlan
     context: RankContext
     flat: FlatModel
-    spare: Tensor | None
-    attributes: AttributeFollower
+    spare: Tensor | None  # memory of the weights' size that holds nothing between two rounds; None if there is none
+    attributes: AttributeFollower  # repeats what callbacks have set
 
     def __post_init__(self) -> None:
         assert self.context.val_data is not None

@@ -56,22 +56,14 @@ _SIGNALLED = "a signal to another rank"
 
 @dataclass(eq=False)
 class RankScoring:
-    """One rank's part in scoring. Every rank of the job calls `adapt`, and then `run`.
-
-    Args:
-        ranks: The ranks that compute, beginning with 0.
-        job: The job, with its weighted loss.
-        state: This rank's model, on its device.
-        sample: A few samples of the data, on the ranks that compute.
-        signals: Catches the signals that end the pass with `Preempted`.
-    """
+    """One rank's part in scoring. Every rank of the job calls `adapt`, and then `run`."""
 
     transport: Transport
-    ranks: Sequence[int]
-    job: JobPlan
-    state: SavedState
-    sample: ProbeBatch
-    signals: SignalCatcher
+    ranks: Sequence[int]  # the ranks that compute, beginning with 0
+    job: JobPlan  # with its weighted loss
+    state: SavedState  # this rank's model, on its device
+    sample: ProbeBatch  # a few samples of the data, on the ranks that compute
+    signals: SignalCatcher  # catches the signals that end the pass with `Preempted`
 
     def __post_init__(self) -> None:
         self._module = self.state.module

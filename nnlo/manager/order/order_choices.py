@@ -52,26 +52,16 @@ class OrderChoice:
 
 @dataclass(frozen=True)
 class OrderChoices:
-    """The orders for the training files of a job.
-
-    Attributes:
-        source: The samples of this rank.
-        index: Those of all ranks.
-        chunk_rows: The rows in a chunk of each file; 0 if it is loaded whole.
-        sample_bytes: The size of a sample in the shuffle buffer.
-        stays_in_memory: Whether all windows are kept once they have been read.
-        has_own_parts: Whether each worker has samples of its own.
-        shards: The number of streams that the user asks for, if any.
-    """
+    """The orders for the training files of a job."""
 
     job: JobPlan
-    source: FileSource
-    index: SampleIndex
-    chunk_rows: Mapping[str, int]
-    sample_bytes: int
-    stays_in_memory: bool
-    has_own_parts: bool
-    shards: int | None
+    source: FileSource  # the samples of this rank
+    index: SampleIndex  # those of all ranks
+    chunk_rows: Mapping[str, int]  # the rows in a chunk of each file; 0 if it is loaded whole
+    sample_bytes: int  # the size of a sample in the shuffle buffer
+    stays_in_memory: bool  # whether all windows are kept once they have been read
+    has_own_parts: bool  # whether each worker has samples of its own
+    shards: int | None  # the number of streams that the user asks for, if any
 
     @cached_property
     def units(self) -> dict[str, int]:

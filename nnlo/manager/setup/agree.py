@@ -31,24 +31,15 @@ from nnlo.training.replay import FOLLOWS_BATCHES, read_recorded_run
 
 @dataclass(frozen=True)
 class Agreement:
-    """What all ranks have agreed on, after each has tried its model.
+    """What all ranks have agreed on, after each has tried its model."""
 
-    Attributes:
-        loss: Like the `metrics`, adapted to what the step returns.
-        weight_index: Which of an update's sums is its weight in means; None if that is its number of samples.
-        layout: Which parameters and buffers messages carry, and where.
-        unused: The parameters that have got a gradient on no rank, if they were looked for.
-        attributes: The plain attributes in which training keeps state on any rank.
-        changing_in_loss: The buffers and the attributes of loss modules that training changes.
-    """
-
-    loss: Loss
+    loss: Loss  # like the `metrics`, adapted to what the step returns
     metrics: tuple[Metric, ...]
-    weight_index: int | None
-    layout: Layout
-    unused: frozenset[str]
-    attributes: AttributeFacts
-    changing_in_loss: tuple[str, ...]
+    weight_index: int | None  # which of an update's sums is its weight in means; None if that is its number of samples
+    layout: Layout  # which parameters and buffers messages carry, and where
+    unused: frozenset[str]  # the parameters that have got a gradient on no rank, if they were looked for
+    attributes: AttributeFacts  # the plain attributes in which training keeps state on any rank
+    changing_in_loss: tuple[str, ...]  # the buffers and the attributes of loss modules that training changes
 
 
 async def agree(

@@ -41,17 +41,11 @@ _NUMBERS = (bool, int, float)
 
 
 class AttributeFacts(NamedTuple):
-    """What training does to plain attributes, by their paths.
+    """What training does to plain attributes, by their paths."""
 
-    Attributes:
-        state: Those that rank 0 and checkpoints need.
-        of_worker: Those that they need only if one worker computes all samples.
-        changed: All that hold tensors and have changed, also caches.
-    """
-
-    state: Collection[str] = ()
-    of_worker: Collection[str] = ()
-    changed: Collection[str] = ()
+    state: Collection[str] = ()  # those that rank 0 and checkpoints need
+    of_worker: Collection[str] = ()  # those that they need only if one worker computes all samples
+    changed: Collection[str] = ()  # all that hold tensors and have changed, also caches
 
 
 class AttributeSnapshot:

@@ -51,21 +51,13 @@ class UnequalRowsError(Exception):
 
 @dataclass
 class GatheredTensor:
-    """A tensor of the whole batch that is given to a gather, and what the parts have made of it so far.
+    """A tensor of the whole batch that is given to a gather, and what the parts have made of it so far."""
 
-    Attributes:
-        rows: Its values in the whole batch.
-        gradient: Their gradient; None if they get none.
-        rows_of_parts: The values that the parts have given in its place.
-        gradient_of_parts: The mean of the gradients that the parts have computed for the gathered rows.
-        filled: The number of rows that the parts have given.
-    """
-
-    rows: Tensor
-    gradient: Tensor | None = None
-    rows_of_parts: Tensor | None = None
-    gradient_of_parts: Tensor | None = None
-    filled: int = 0
+    rows: Tensor  # its values in the whole batch
+    gradient: Tensor | None = None  # their gradient; None if they get none
+    rows_of_parts: Tensor | None = None  # the values that the parts have given in its place
+    gradient_of_parts: Tensor | None = None  # the mean of the parts' gradients for the gathered rows
+    filled: int = 0  # the number of rows that the parts have given
 
 
 @dataclass
