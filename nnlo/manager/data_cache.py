@@ -38,7 +38,8 @@ async def copy_to_cache(transport: Transport, job: JobPlan, cleanup: ExitStack) 
                 cleanup.callback(folder.remove)
                 start = time.perf_counter()
                 size = folder.fill(paths, settings.command)
-                count, seconds = pluralize(len(paths), "file"), time.perf_counter() - start
+                seconds = time.perf_counter() - start
+                count = pluralize(len(paths), "file")
                 LOG.info("copied %s, %.1f MB, to %s in %.1f s", count, size / 1e6, folder.path, seconds)
 
     await run_on_all(transport, copy_files)

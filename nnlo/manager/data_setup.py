@@ -458,8 +458,8 @@ async def _share_first_rows(transport: Transport, data: Data, index: SampleIndex
             _read_first_unit(data, index)  # which fails on a host that lacks the file
             return None
         sample = read_first_rows(data, index)
-        own = partial(map_arrays, function=lambda rows: np.asarray(rows).copy())  # a view has its whole file behind it
-        return own(sample.x), own(sample.y), sample.feature_names
+        clone = partial(map_arrays, function=lambda rows: np.asarray(rows).copy())  # a view keeps its whole file alive
+        return clone(sample.x), clone(sample.y), sample.feature_names
 
     x, y, names = (await all_gather_tensors(transport, await run_on_all(transport, read)))[0]
     return ProbeBatch(x, y, data.schema, feature_names=names)

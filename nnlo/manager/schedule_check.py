@@ -37,6 +37,11 @@ def count_epoch_steps(job: JobPlan, data: TrainingDataPlan) -> int:
     return _divide_epoch(job, data, job.round_batches)
 
 
+def describe_epoch_steps(job: JobPlan, data: TrainingDataPlan) -> str:
+    """The steps of an epoch, for the log."""
+    return f"{pluralize(count_epoch_steps(job, data), 'step')} an epoch"
+
+
 def describe_fewer_steps(job: JobPlan, data: TrainingDataPlan) -> str:
     """The line for the log if the workers take fewer steps than one process with the same options; else ""."""
     if job.topology.workers == 1 or job.splits_batches or job.data.is_full_batch or job.rounds is not None:

@@ -14,7 +14,7 @@ from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.logs import LOG, announce
 from nnlo.manager.devices import DeviceAssignment, log_assignment
-from nnlo.manager.schedule_check import count_epoch_steps, describe_fewer_steps
+from nnlo.manager.schedule_check import describe_epoch_steps, describe_fewer_steps
 from nnlo.optim.optimizer_set import OptimizerSet, as_list
 from nnlo.reporting.advice import describe_carrier, describe_computing, describe_global_batch, describe_repeated_reading
 from nnlo.roles.context import RankContext
@@ -30,14 +30,13 @@ def announce_start(
     """Log the lines on rank 0. They read what the set-up has built, and call no optimizer function of the user's."""
     data = context.train_data
     fixed = f"fixed micro-batches, so BatchNorm and padding see {job.config.ranks.micro_batch} samples at a time"
-    own_length = job.kind.describe_length
     first_line = [
         _describe_model(job, context),
         _describe_ranks(world, job),
         describe_global_batch(job, data),
         fixed if job.config.ranks.fixed_micro_batches else "",
         job.loss_rule.summary,
-        own_length() if own_length else f"{pluralize(count_epoch_steps(job, data), 'step')} an epoch",
+        job.kind.describe_length() if job.kind.describe_length else describe_epoch_steps(job, data),
         describe_missing_overlap(transport, job, context),
     ]
     settings = [_describe_mode(world, job, mode), _describe_optimizer(job, context), _describe_rate(job, context)]

@@ -72,7 +72,8 @@ class Validator:
         if isinstance(val_loader, GeneratorLoader) and job.loss.step.validation is None and context.train_data.sample:
             sample = context.train_data.sample.to_batch(dtype)
         self._module = context.module
-        self._loss, self._metrics = self._originals = (job.loss, job.metrics)
+        self._originals = (job.loss, job.metrics)
+        self._loss, self._metrics = self._originals
         self._seed = derive_seed(job.seed, SeedPurpose.VALIDATION)
         self.val_data = val_data
         self._passes = 0

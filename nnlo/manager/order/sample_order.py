@@ -20,6 +20,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
+from math import ceil
 from typing import Any
 
 import numpy as np
@@ -354,9 +355,7 @@ def _read_labels_in_use(
     distinct_times = {tuple(piece.window for piece in pieces): pieces for pieces in times}
     for pieces in distinct_times.values():
         known = [piece for piece in pieces if piece.window in labels]
-        parts = [
-            rng.permutation(labels[piece.window])[: math.ceil(labels_per_row * len(piece.rows))] for piece in known
-        ]
+        parts = [rng.permutation(labels[piece.window])[: ceil(labels_per_row * len(piece.rows))] for piece in known]
         if parts:
             groups.append(np.concatenate(parts))
     return groups

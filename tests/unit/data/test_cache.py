@@ -274,8 +274,8 @@ def four_ranks(data, copies):
     manager.close()
 
     async def main(transport):
-        with ExitStack() as copies:
-            found = await copy_to_cache(transport, job, copies)
+        with ExitStack() as cleanup:
+            found = await copy_to_cache(transport, job, cleanup)
             seen.append(found.train_files)
             assert all(map(os.path.isfile, found.train_files))
             await transport.all_gather_bytes(b"")
