@@ -22,6 +22,7 @@ import typing
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any, Protocol, Self, TypeVar
 
@@ -89,23 +90,8 @@ def option(
     Returns:
         The field of the dataclass.
     """
-    metadata = {
-        "help": help,
-        "metavar": metavar,
-        "choices": choices,
-        "at_least": at_least,
-        "at_most": at_most,
-        "above": above,
-        "below": below,
-        "positional": positional,
-        "flag": flag,
-        "also": also,
-        "several": several,
-        "or_function": or_function,
-        "or_list": or_list,
-        "or_numbers": or_numbers,
-        "as_switch": as_switch,
-    }
+    metadata = dict(locals())  # the arguments by name, so this has to be the first statement
+    del metadata["default"]
     if isinstance(default, (dict, list)):
         return dataclasses.field(default_factory=lambda: type(default)(default), metadata=metadata)
     return dataclasses.field(default=default, metadata=metadata)
@@ -125,14 +111,8 @@ def default_of(field: dataclasses.Field[Any]) -> Any:
     return field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
 
 
-def hints_of(section: type[Options]) -> dict[str, Any]:
-    """The declared type of each field; evaluating them for each instance would take most of its time."""
-    if section not in _HINTS:
-        _HINTS[section] = typing.get_type_hints(section)
-    return _HINTS[section]
-
-
-_HINTS: dict[type, dict[str, Any]] = {}
+#: The declared type of each field of a class; evaluating them for each instance would take most of its time.
+hints_of: Callable[[type[Options]], dict[str, Any]] = cache(typing.get_type_hints)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -171,9 +151,7 @@ T = TypeVar("T", bound=Options)
 
 def build_options(section: type[T], *layers: Mapping[str, Any]) -> T:
     """An instance of `section` from dictionaries of values; the first one that contains a name takes precedence."""
-    values: dict[str, Any] = {}
-    for layer in reversed(layers):
-        values.update(layer)
+    values = {name: value for layer in reversed(layers) for name, value in layer.items()}
     return section(**{field.name: values[field.name] for field in fields_of(section) if field.name in values})
 
 
@@ -288,13 +266,12 @@ LIMITS = {"at_least": operator.ge, "at_most": operator.le, "above": operator.gt,
 
 def _check_limits(field: dataclasses.Field[Any], value: Any) -> None:
     flag = flag_of(field.name)
-    limits = field.metadata
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         return
     if isinstance(value, float) and not math.isfinite(value):
         raise OptionsError(f"{flag} must be a finite number, not {value}")
     for limit, is_within in LIMITS.items():
-        if (bound := limits.get(limit)) is not None and not is_within(value, bound):
+        if (bound := field.metadata.get(limit)) is not None and not is_within(value, bound):
             raise OptionsError(f"{flag} must be {limit.replace('_', ' ')} {bound:g}, not {value}")
 
 
