@@ -38,20 +38,17 @@ class LogFile:
         self._unwritten += data
         try:
             with catch_write_errors(self.path):
-                self._write()
+                if self._file is None:
+                    self.path.parent.mkdir(parents=True, exist_ok=True)
+                    self._file = FileIO(self.path, "a")
+                while self._unwritten:
+                    self._unwritten = self._unwritten[self._file.write(self._unwritten) :]
         except WriteError as error:
             if not self._failed:
                 LOG.error("%s", error)
             self._failed = True
         else:
             self._failed = False
-
-    def _write(self) -> None:
-        if self._file is None:
-            self.path.parent.mkdir(parents=True, exist_ok=True)
-            self._file = FileIO(self.path, "a")
-        while self._unwritten:
-            self._unwritten = self._unwritten[self._file.write(self._unwritten) :]
 
     def close(self) -> None:
         """Close the file; if data are still missing, try to write them, and log an error if that fails again."""

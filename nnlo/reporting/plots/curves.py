@@ -14,8 +14,6 @@ from nnlo.reporting.plots.marks import (
     add_title_and_legend,
     choose_scale,
     draw_curve,
-    draw_heat_map,
-    draw_stacked_bands,
     draw_step_curve,
     format_tick,
     marker_for,
@@ -26,6 +24,7 @@ from nnlo.reporting.plots.marks import (
 from nnlo.reporting.plots.series import (
     Curve,
     History,
+    VoteShares,
     XAxis,
     choose_x_axis,
     distinct_metric_names,
@@ -46,7 +45,7 @@ from nnlo.reporting.plots.series import (
     vote_shares,
     worker_rates,
 )
-from nnlo.reporting.plots.style import COLORS, add_heading, has_matplotlib, open_figure, set_height, wrap_label
+from nnlo.reporting.plots.style import COLORS, has_matplotlib, open_picture, set_height, wrap_label
 from nnlo.reporting.traits import describe_clock
 
 if TYPE_CHECKING:
@@ -72,7 +71,7 @@ def draw_curves(
     if not has_matplotlib():
         return False
     axis = choose_x_axis([history], quantity)
-    has_votes = bool(vote_shares(history, axis).levels)
+    votes = vote_shares(history, axis)
     names = [each for each in metric_names(history) if each == metric] if metric else distinct_metric_names(history)
     # A letter for each panel: Loss, Metrics, Rate, Delay (staleness), Speed and Votes. A doubled letter fills its row.
     first_row = "LM" if names else "LR"
@@ -81,9 +80,10 @@ def draw_curves(
         rows = [first_row, "DS", "RR"] if has_lower_rate else [first_row, "DS"]
     else:
         rows = [first_row, "RS" if has_lower_rate else "SS"]
-    if has_votes:
+    if votes.levels:
         rows.append("VV")
-    with open_figure(path, (_INCHES[0], _INCHES[1] + (len(rows) - 2) * _ROW_INCHES)) as figure:
+    inches = (_INCHES[0], _INCHES[1] + (len(rows) - 2) * _ROW_INCHES)
+    with open_picture(path, inches, name or _run_title(history), _run_details(history)) as figure:
         panels = figure.subplot_mosaic(";".join(rows), sharex=True)
         draw_single_metric(panels["L"], history, "loss", axis)
         if names:
@@ -93,8 +93,8 @@ def draw_curves(
         draw_speed(panels["S"], history, axis)
         if "R" in panels:
             draw_learning_rate(panels["R"], history, axis)
-        if has_votes:
-            draw_votes(panels["V"], history, axis)
+        if votes.levels:
+            draw_votes(panels["V"], votes)
         labelled = rows if rows[1] == "SS" else rows[1:]  # a wide panel has other ticks than those above it
         lowest = [panels[name] for name in "".join(labelled)]
         losses = [*train_val_curves(history, "loss", axis), step_curve(history, "loss", axis)]
@@ -103,7 +103,6 @@ def draw_curves(
             panel.tick_params(labelbottom=panel in lowest)
         legend_inches = sum(raise_titles([panels[letter] for letter in row]) for row in rows)
         set_height(figure, figure.get_figheight() + legend_inches)
-        add_heading(figure, name or _run_title(history), _run_details(history))
     return True
 
 
@@ -113,7 +112,7 @@ def _run_title(history: History) -> str:
     model = history.get("model_class") or history.get("model")
     parts = [str(part) for part in (model, history.get("trial")) if part]
     if outcome != "done":
-        return "  ".join([*parts, f"({outcome})"])
+        parts.append(f"({outcome})")
     return "  ".join(parts)
 
 
@@ -205,11 +204,17 @@ def draw_learning_rate(panel: Axes, history: History, axis: XAxis) -> None:
 
 def draw_staleness(panel: Axes, history: History, axis: XAxis) -> None:
     """Draw each epoch's mean staleness over a heat map of its distribution; darker means more updates."""
+    from matplotlib.colors import LinearSegmentedColormap
+
     mean = epoch_curve(history, "mean", ["staleness", "mean"], axis)
     positions, shares = staleness_heat_map(history, axis)
     add_explanation(panel, "steps missed by an update")
     if len(shares) > 1:
-        draw_heat_map(panel, positions, shares)
+        colors = LinearSegmentedColormap.from_list("shares", ["white", "#56B4E9", "#00507d"])
+        rows = [row - 0.5 for row in range(len(shares) + 1)]
+        panel.grid(False)
+        panel.plot([], [], "s", color="#56B4E9", label="updates, the darker the more")
+        panel.pcolormesh(_column_edges(positions), rows, shares, cmap=colors, vmin=0.0, vmax=1.0, rasterized=True)
     label = f"mean {mean_staleness(total_staleness_histogram(history['epochs'])):.3g}, largest {len(shares) - 1}"
     draw_curve(panel, mean, COLORS[1], label=label)
     panel.locator_params("y", nbins=10, integer=True, min_n_ticks=1, steps=(1, 2, 5, 10))
@@ -232,12 +237,21 @@ def draw_speed(panel: Axes, history: History, axis: XAxis) -> None:
     add_title_and_legend(panel, "Samples per second")
 
 
-def draw_votes(panel: Axes, history: History, axis: XAxis) -> None:
-    """Draw how the votes of each epoch were distributed over the levels."""
+def draw_votes(panel: Axes, votes: VoteShares) -> None:
+    """Draw how the votes of each epoch were distributed over the levels, as bands from blue (the lowest) to red."""
+    from matplotlib.colors import LinearSegmentedColormap
     from matplotlib.ticker import PercentFormatter
 
-    votes = vote_shares(history, axis)
-    draw_stacked_bands(panel, votes.positions, dict(zip(votes.levels, votes.shares, strict=True)))
+    colors = LinearSegmentedColormap.from_list("signed", [COLORS[0], "0.93", COLORS[1]])
+    largest = max(map(abs, votes.levels)) or 1
+    panel.stackplot(
+        _column_edges(votes.positions),
+        [[*row, row[-1]] for row in votes.shares],
+        step="post",
+        colors=[colors(0.5 + level / largest / 2) for level in votes.levels],
+        labels=[f"{level:+d}" if level else "0" for level in votes.levels],
+    )
+    panel.margins(y=0)
     panel.grid(False)
     panel.yaxis.set_major_formatter(PercentFormatter(1.0))
     panel.set_title("Levels voted")
@@ -253,6 +267,14 @@ def draw_votes(panel: Axes, history: History, axis: XAxis) -> None:
         handlelength=1.0,
         columnspacing=1.2,
     )
+
+
+def _column_edges(positions: Sequence[float]) -> list[float]:
+    """The edges of columns centred on these positions: halfway between neighbours."""
+    middles = [(left + right) / 2 for left, right in itertools.pairwise(positions)]
+    if not middles:
+        return [positions[0] - 0.2, positions[0] + 0.2]
+    return [2 * positions[0] - middles[0], *middles, 2 * positions[-1] - middles[-1]]
 
 
 def _format_last_value(curve: Curve, spec: str = "#.4g") -> str:

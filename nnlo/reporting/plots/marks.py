@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import itertools
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from nnlo.reporting.plots.series import Curve, XAxis, has_whole_ticks
-from nnlo.reporting.plots.style import COLORS, measure_width
+from nnlo.reporting.plots.style import measure_width
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -48,42 +47,6 @@ def draw_step_curve(panel: Axes, curve: Curve, color: str, label: str | None = N
         panel.plot(
             curve.positions, curve.values, color=color, marker=marker, lw=0.9, alpha=0.55, zorder=1.8, label=label
         )
-
-
-def draw_heat_map(panel: Axes, positions: Sequence[float], shares: Sequence[Sequence[float]]) -> None:
-    """Draw a heat map: a row of `shares` for each integer from 0, and a column for each position; 0 is white."""
-    from matplotlib.colors import LinearSegmentedColormap
-
-    colors = LinearSegmentedColormap.from_list("shares", ["white", "#56B4E9", "#00507d"])
-    rows = [row - 0.5 for row in range(len(shares) + 1)]
-    panel.grid(False)
-    panel.plot([], [], "s", color="#56B4E9", label="updates, the darker the more")
-    panel.pcolormesh(_column_edges(positions), rows, shares, cmap=colors, vmin=0.0, vmax=1.0, rasterized=True)
-
-
-def draw_stacked_bands(panel: Axes, positions: Sequence[float], shares: Mapping[int, Sequence[float]]) -> None:
-    """Draw stacked bands: one for each key of `shares`, from blue (the lowest) to red, with a value per position."""
-    from matplotlib.colors import LinearSegmentedColormap
-
-    colors = LinearSegmentedColormap.from_list("signed", [COLORS[0], "0.93", COLORS[1]])
-    largest = max(map(abs, shares)) or 1
-    edges = _column_edges(positions)
-    panel.stackplot(
-        edges,
-        [[*values, values[-1]] for values in shares.values()],
-        step="post",
-        colors=[colors(0.5 + key / largest / 2) for key in shares],
-        labels=[f"{key:+d}" if key else "0" for key in shares],
-    )
-    panel.margins(y=0)
-
-
-def _column_edges(positions: Sequence[float]) -> list[float]:
-    """The edges of columns centred on these positions: halfway between neighbours."""
-    middles = [(left + right) / 2 for left, right in itertools.pairwise(positions)]
-    if not middles:
-        return [positions[0] - 0.2, positions[0] + 0.2]
-    return [2 * positions[0] - middles[0], *middles, 2 * positions[-1] - middles[-1]]
 
 
 def add_title_and_legend(panel: Axes, text: str, right: Axes | None = None) -> None:

@@ -235,10 +235,14 @@ def staleness_heat_map(history: History, axis: XAxis = EPOCHS) -> tuple[list[flo
     groups = [entries[first : first + width] for first in range(0, len(entries), width)]
     columns = [total_staleness_histogram(group) for group in groups]
     positions = [sum(_position_of(entry, axis) for entry in group) / len(group) for group in groups]
-    totals = [max(1, sum(column)) for column in columns]
-    pairs = list(zip(columns, totals, strict=True))
-    rows = range(max(map(len, columns), default=0))
-    return positions, [[column[row] / total if row < len(column) else 0.0 for column, total in pairs] for row in rows]
+    return positions, _to_shares(columns)
+
+
+def _to_shares(columns: Sequence[Sequence[float]]) -> list[list[float]]:
+    """The rows of a table of counts, each as a share of its column. Short columns are filled with zeros."""
+    totals = [sum(column) or 1 for column in columns]
+    rows = itertools.zip_longest(*columns, fillvalue=0)
+    return [[count / total for count, total in zip(row, totals, strict=True)] for row in rows]
 
 
 def mean_staleness(counts: Sequence[int]) -> float:
@@ -258,8 +262,4 @@ def vote_shares(history: History, axis: XAxis = EPOCHS) -> VoteShares:
     entries = [entry for entry in history["epochs"] if entry.get("usages") and math.isfinite(_position_of(entry, axis))]
     levels = sorted({int(level) for entry in entries for level in entry["usages"]})
     columns = [[entry["usages"].get(str(level)) or 0 for level in levels] for entry in entries]
-    totals = [sum(column) or 1 for column in columns]
-    shares = [
-        [column[row] / total for column, total in zip(columns, totals, strict=True)] for row in range(len(levels))
-    ]
-    return VoteShares(levels, [_position_of(entry, axis) for entry in entries], shares)
+    return VoteShares(levels, [_position_of(entry, axis) for entry in entries], _to_shares(columns))

@@ -9,6 +9,7 @@ import time
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -166,18 +167,18 @@ class ResourceMonitor:
             return {name: [round(value, 3) for value in values] for name, values in self._samples.columns.items()}
 
 
+@dataclass(frozen=True)
 class _GpuSampler:
     """Samples GPUs. `library` is the module pynvml, and `handles` has its handles by device number or UUID."""
 
-    def __init__(self, library: Any, handles: Mapping[str, Any]) -> None:
-        self._library = library
-        self._handles = dict(handles)
+    library: Any
+    handles: Mapping[str, Any]
 
     def sample(self) -> dict[str, float]:
         """Each GPU's utilisation in percent and used memory in bytes; NaN if the device does not report it."""
-        nvml = self._library
+        nvml = self.library
         values = {}
-        for name, handle in self._handles.items():
+        for name, handle in self.handles.items():
             values[f"gpu{name}_percent"] = self._query(lambda gpu: nvml.nvmlDeviceGetUtilizationRates(gpu).gpu, handle)
             values[f"gpu{name}_memory_bytes"] = self._query(lambda gpu: nvml.nvmlDeviceGetMemoryInfo(gpu).used, handle)
         return values
@@ -185,7 +186,7 @@ class _GpuSampler:
     def _query(self, read: Callable[[Any], float], handle: Any) -> float:
         try:
             return float(read(handle))
-        except self._library.NVMLError:
+        except self.library.NVMLError:
             return math.nan
 
 

@@ -32,9 +32,6 @@ from nnlo.reporting.report.tables import host_of
 from nnlo.reporting.traits import has_master
 from nnlo.text.formatting import is_finite_number, size_unit
 
-#: With more workers than this, they have no lines of their own in a chart.
-_MAX_WORKER_CURVES = 8
-
 Legend = Sequence[tuple[str, str]]
 
 _LINE_NAMES = {"thin": "training, by step", "training": "training", "validation": "validation"}
@@ -43,7 +40,7 @@ _LINE_NAMES_WITH_TRAINING_SET = _LINE_NAMES | {
     "training": "training, mean over the epoch",
     "whole": "training set, measured at the epoch's end",
 }
-#: With more lines than this, a chart shows only their mean and range.
+#: With more workers, ranks or GPUs than this, they have no lines of their own in a chart.
 _MAX_CURVES = 8
 
 #: The number of points of a mean over time.
@@ -87,7 +84,7 @@ def _metric_chart(history: History, name: str) -> Chart:
 def speed_chart(history: History) -> Chart:
     total = epoch_curve(history, "all workers", ["samples_per_second"])
     workers = [worker._replace(name=f"worker {worker.name}") for worker in worker_rates(history)]
-    few = workers if 1 < len(workers) <= _MAX_WORKER_CURVES else []
+    few = workers if 1 < len(workers) <= _MAX_CURVES else []
     lines = [*((worker, "thin") for worker in few), (total, "total")]
     markup = svg.line_chart(lines, "Samples per second over epochs", True)
     return Chart("Samples per second", markup, [("total", "all workers"), ("thin", "each worker")] if few else ())

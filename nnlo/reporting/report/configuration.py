@@ -8,8 +8,7 @@ from typing import Any
 from nnlo.algos import MODES
 from nnlo.optim import Schedule
 from nnlo.options import fields_of, flag_of
-from nnlo.reporting.plots.series import History
-from nnlo.reporting.report.tables import recorded_peak_memory
+from nnlo.reporting.plots.series import History, read_number
 from nnlo.reporting.traits import shown_arguments
 from nnlo.text.formatting import DASH, format_duration, format_occurrences, format_size
 from nnlo.training.config.checkpoint import CheckpointArguments
@@ -102,9 +101,8 @@ def default_options(mode: str | None) -> dict[str, Any]:
     """The default options of a training in this mode, in the form in which its history records them."""
     registered = MODES[mode] if mode is not None and mode in MODES else None
     of_mode = [registered.options] if registered else []
-    sections = [*_SECTIONS, *of_mode]
     records = [
-        *(section().recorded() for section in sections),
+        *(section().recorded() for section in (*_SECTIONS, *of_mode)),
         {field.name: field.default for field in fields_of(RanksArguments)},  # some are recorded only if they are given
         {"schedule": Schedule.of().recorded()},
         registered.defaults if registered else {},
@@ -120,7 +118,7 @@ def seed_list(history: History) -> Pairs:
     return [*rest, *((f"rank {rank}", str(seed)) for rank, seed in ranks.items())]
 
 
-def environment_list(history: History) -> list[tuple[str, str]]:
+def environment_list(history: History) -> Pairs:
     """Data, machine and versions, and every other entry of the history that is not shown elsewhere."""
     if processes := history.get("processes"):  # rank 0 has no process of its own
         by_process = {key: history[key][-processes:] for key in ("hosts", "threads", "devices") if key in history}
@@ -135,7 +133,7 @@ def environment_list(history: History) -> list[tuple[str, str]]:
             for key, value in rest
             if value not in (None, {}, [])
         ),
-        ("peak memory, rank 0", format_size(recorded_peak_memory(history, "0"))),
+        ("peak memory, rank 0", format_size(read_number(history, "peak_memory_bytes", "0"))),
         ("nnlo", str(history.get("nnlo", DASH))),
         *((str(name), str(version)) for name, version in versions.items()),
     ]

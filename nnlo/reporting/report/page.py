@@ -118,12 +118,8 @@ def _format_start_time(history: History) -> str:
 def summary_tiles(history: History) -> list[Tile]:
     names = ["loss", *distinct_metric_names(history)]
     by_metric = [tile for name in names for tile in _metric_tiles(history, name)]
-    all_tiles = [
-        *(tile for tile in by_metric if tile.name.startswith("Validation")),
-        *(tile for tile in by_metric if not tile.name.startswith("Validation")),
-        _speed_tile(history),
-        _time_tile(history),
-    ]
+    validation_first = sorted(by_metric, key=lambda tile: not tile.name.startswith("Validation"))
+    all_tiles = [*validation_first, _speed_tile(history), _time_tile(history)]
     if has_stale_updates(history):
         counts = total_staleness_histogram(history["epochs"])
         all_tiles.append(Tile("Mean staleness", f"{mean_staleness(counts):.3g}", f"largest {len(counts) - 1}"))

@@ -69,9 +69,9 @@ def line_chart(
     `title` is for screen readers. With `zero`, the vertical axis includes 0. The area between the `edges` is shaded.
     """
     everything = [*(edges or ()), *(curve for curve, _ in curves)]
-    if not any(curve.finite_values for curve in everything):
-        return Markup()
     values = [value for curve in everything for value in curve.finite_values]
+    if not values:
+        return Markup()
     wide = not zero and is_wide(values)
     low, high = (min(values) / 1.1, min(max(values) * 1.1, sys.float_info.max)) if wide else _padded_range(values, zero)
     y_scale = PixelScale(low, high, _BOTTOM, _TOP, logarithmic=wide)
@@ -107,9 +107,9 @@ def bar_chart(counts: Sequence[int], title: str, axis: str) -> Markup:
     y_scale = PixelScale(*_padded_range([100 * height / total for height in heights], zero=True), _BOTTOM, _TOP)
     elements = []
     for number, height in enumerate(heights):
-        left = x_scale(number * width - 0.45)
-        right = x_scale((number + 1) * width - 0.55)
         first = number * width
+        left = x_scale(first - 0.45)
+        right = x_scale(first + width - 0.55)
         last = min(first + width, len(counts)) - 1
         name = f"{first}" if first == last else f"{first} to {last}"
         tooltip = f"{axis} {name}: {height:,} ({100 * height / total:.1f} %)"

@@ -76,10 +76,6 @@ def host_of(history: History, rank: str) -> str:
     return str(hosts[int(rank)]) if rank.isdecimal() and int(rank) < len(hosts) else DASH
 
 
-def recorded_peak_memory(history: History, rank: str) -> float:
-    return read_number(history, "peak_memory_bytes", rank)
-
-
 def worker_table(history: History) -> ReportTable:
     """One row per worker. The column "computing" shows the share of time that it computed as a bar.
 
@@ -96,7 +92,7 @@ def worker_table(history: History) -> ReportTable:
         row.append(format_rate(sums["samples"] / elapsed if elapsed > 0 else math.nan))
         row += [format_count(sums[key]) for key in ("updates", *refused)]
         row += [BAR_CELL, format_percent(busy, elapsed), format_duration(busy), format_duration(elapsed - busy)]
-        row += map(format_size, (sums["bytes_up"], sums["bytes_down"], recorded_peak_memory(history, name)))
+        row += map(format_size, (sums["bytes_up"], sums["bytes_down"], read_number(history, "peak_memory_bytes", name)))
         rows.append(row)
         shares.append(min(100.0, 100 * busy / elapsed) if busy >= 0 and elapsed > 0 else 0.0)
     columns = ["rank", "-host", "samples", "samples/s", "updates", *refused, "-computing", "", ""]
@@ -141,7 +137,7 @@ def epoch_table(history: History) -> ReportTable:
     measured = [*names, *(f"val_{name}" for name in names)]
     metrics = [name for name in measured if metric_curve(history, name).finite_values]
     on_train_set = [name for name in names if training_set_curve(history, name).finite_values]
-    changed = ["lr"] if len(set(metric_curve(history, "lr").finite_values)) > 1 else []
+    changed = ["lr"] if len(set(read_numbers(history["epochs"], "lr"))) > 1 else []
     columns: list[Column] = [
         ("epoch", _cell_formatter(format_count, "epoch")),
         ("ends after", _cell_formatter(format_duration, "seconds")),
