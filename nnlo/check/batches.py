@@ -33,7 +33,7 @@ def blame_state(alone: Record, ranks: Sequence[Record], rereading: Rereading) ->
     """Return a diagnosis if the dataset or `collate_fn` keeps a state between calls, and its results differ."""
     matches = compare_batches(alone, ranks)
     may_differ = Match.VALUES in matches or not matches
-    agreements = _compare_samples(alone, ranks)
+    agreements = compare_samples(alone, ranks)
     if rereading.dataset and (not all(agreements) if agreements else may_differ):
         return _explain_dataset(rereading.dataset, rereading.seeds_samples, alone)
     if rereading.collate_fn and may_differ:
@@ -41,7 +41,7 @@ def blame_state(alone: Record, ranks: Sequence[Record], rereading: Rereading) ->
     return None
 
 
-def _compare_samples(alone: Record, ranks: Sequence[Record]) -> list[bool]:
+def compare_samples(alone: Record, ranks: Sequence[Record]) -> list[bool]:
     """Return, for each rank whose samples were seen before `collate_fn`, whether they are those of one process."""
     agreements = []
     for record in ranks:
@@ -95,7 +95,7 @@ def explain_batch(alone: Record, ranks: Sequence[Record], rereading: Rereading) 
 
     Rank 0 starts with the seeds of the single process. So if only the other ranks differ, they lack a common seed.
     """
-    agreements = _compare_samples(alone, ranks)
+    agreements = compare_samples(alone, ranks)
     if not all(agreements):
         place = f"{_IN_BATCH}: the ranks have other samples"
         if agreements[0]:
@@ -112,8 +112,3 @@ def explain_batch(alone: Record, ranks: Sequence[Record], rereading: Rereading) 
     if "collate_whole" in alone.options or not alone.reading:
         return Finding(_IN_BATCH, ruled_out="a collate_fn that mixes or pads the samples, since batches are made whole")
     return Finding(f"{_IN_BATCH}: a sample depends on the others that are collated with it", name_collation_cure(alone))
-
-
-def has_other_samples(alone: Record, ranks: Sequence[Record]) -> bool:
-    """Return whether a dataset has given some rank other samples than the single process."""
-    return not all(_compare_samples(alone, ranks))

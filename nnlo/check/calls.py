@@ -59,15 +59,12 @@ class RandomCall(ABC):
 
     name: str
     generator: torch.Generator | None = None
+    #: Whether the noise of a row depends on the parameters of the rows before it, so that `draw_whole` fails.
+    samples_by_rejection = False
 
     @property
     def is_permutation(self) -> bool:
         return self.name in _PERMUTATIONS
-
-    @property
-    def samples_by_rejection(self) -> bool:
-        """Whether the noise of a row depends on the parameters of the rows before it, so that `draw_whole` fails."""
-        return False
 
     def is_noise(self, result: Any) -> bool:
         """Return whether `result` is a tensor of noise, unlike indices, so that `make_constant` is supported."""
@@ -110,17 +107,11 @@ class OperatorCall(RandomCall):
         self._arguments = arguments
         self.name = operator_schema(operator).name.removeprefix("aten::")
         self.generator = next(filter(_is_generator, (*arguments[0], *arguments[1].values())), None)
+        self.samples_by_rejection = self.name in (*_DRAWN_AROUND, _DIRICHLET)
+        self._is_mask = self.name.startswith("bernoulli")
 
     def is_noise(self, result: Any) -> bool:
         return not self.is_permutation and (result.is_floating_point() or result.is_complex() or self._is_mask)
-
-    @property
-    def samples_by_rejection(self) -> bool:
-        return self.name in (*_DRAWN_AROUND, _DIRICHLET)
-
-    @property
-    def _is_mask(self) -> bool:
-        return self.name.startswith("bernoulli")
 
     @property
     def has_random_slope(self) -> bool:

@@ -37,7 +37,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from nnlo.check.arrays import Match, are_close, compare_all, is_part_of
-from nnlo.check.batches import compare_batches, explain_batch, has_other_samples, is_padded
+from nnlo.check.batches import compare_batches, compare_samples, explain_batch, is_padded
 from nnlo.check.constants import find_own_constants
 from nnlo.check.finding import (
     GATHER_LOSS,
@@ -117,7 +117,7 @@ def _find_cause(alone: Record, ranks: Sequence[Record], step: int, rereading: Re
     in_batches = compare_batches(alone, ranks)
     is_in_batch = Match.VALUES in in_batches
     if Match.SHAPES in in_batches or not in_batches:
-        is_in_batch |= has_other_samples(alone, ranks)
+        is_in_batch |= not all(compare_samples(alone, ranks))
     if "micro_batch" in alone.options and not alone.options & {"collate_whole", "fixed_micro_batches"}:
         in_batches |= rereading.pieces
         is_in_batch |= Match.VALUES in rereading.pieces

@@ -52,11 +52,9 @@ class _OneProcess:
     """A child process for one single-process run of the script. It is forked before MPI starts, and awaits `run`."""
 
     def __init__(self, script: Sequence[str], steps: int, timeout: float) -> None:
-        self._script = script
-        self._steps = steps
         self._timeout = timeout
         self._connection, other_end = multiprocessing.Pipe()
-        self._process = multiprocessing.get_context("fork").Process(target=self._main, args=[other_end])
+        self._process = multiprocessing.get_context("fork").Process(target=self._main, args=[script, steps, other_end])
         self._process.name = multiprocessing.current_process().name
         self._process.start()
         other_end.close()
@@ -80,17 +78,17 @@ class _OneProcess:
                 break
         return Record(failure=_NATIVE_HANG if code is None else f"dies with code {code}")
 
-    def _main(self, connection: Connection) -> None:
+    def _main(self, script: Sequence[str], steps: int, connection: Connection) -> None:
         self._connection.close()
         for name in [name for name in os.environ if name.startswith(_MARKS)]:
             del os.environ[name]
         multiprocessing.set_start_method(None, force=True)  # the script may choose one
         with suppress(EOFError, KeyboardInterrupt):
             disturbance, rereads = connection.recv()
-            recorder = Recorder(self._steps, disturbance=disturbance, rereads=rereads)
+            recorder = Recorder(steps, disturbance=disturbance, rereads=rereads)
             _handle_signals(lambda: 0)
             threading.Thread(target=self._report, args=[recorder, connection], daemon=True).start()
-            run_script(self._script, recorder, rank=0)
+            run_script(script, recorder, rank=0)
 
     def _report(self, recorder: Recorder, connection: Connection) -> None:
         """In the child, send rank 0 a heartbeat after each step and then the record; exit then, or if rank 0 dies."""
@@ -182,8 +180,7 @@ class CheckJob:
         else:
             self._tell_all(alone.strip())
             self._start_script(alone.strip())
-            records = self._collect()
-            verdict = self._judge(alone, records)
+            verdict = self._judge(alone, self._collect())
         print(verdict.text, file=sys.__stderr__ if verdict.code == WRONG_USE else self._answers, flush=True)
         self._tell_all(verdict.code)
         return verdict.code

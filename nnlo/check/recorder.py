@@ -313,9 +313,8 @@ class Recorder(Observer):
         self.last_step = time.monotonic()
         self._steps[optimizer] += 1
         self._optimizers = optimizers
-        if min(self._steps[number] for number in range(optimizers)) >= self._wanted:
-            self.end()
-        if len(steps) >= _PATIENCE * self._wanted * optimizers:
+        has_enough = all(self._steps[number] >= self._wanted for number in range(optimizers))
+        if has_enough or len(steps) >= _PATIENCE * self._wanted * optimizers:
             self.end()
         self._events = []
         self._draws.begin(self._expect_draws())

@@ -43,7 +43,6 @@ class BucketSource(NamedTuple):
     """The gradient that is cut into buckets.
 
     Attributes:
-        gradients: Collects it.
         read_buffers: Brings the vector of the model's float buffers up to date, and returns it.
         nbytes: The size of a bucket.
         get_weight: During a backward pass, the weight of its batch; None if that is the number of its samples.
@@ -66,8 +65,6 @@ class Buckets:
     """Starts the reduction of each bucket, multiplied by the weight of the batch, as soon as it is complete.
 
     Args:
-        source: The gradient.
-        link: The way of the sums.
         reduce: Adds the sum of a tensor over all workers, in place, to the exchange of `link`.
         is_finite: Whether a tensor is free of inf and nan, as far as that is to be checked here.
 

@@ -127,12 +127,8 @@ class DivisionGuard:
         if self._calls.sequel is Sequel.GIVE_UP:
             self._warn_of_giving_up(next(bytes(message).decode() for message in messages if len(message)))
 
-    @property
-    def _is_first(self) -> bool:
-        return self._calls.rank == self._calls.list_callers()[0]
-
     def _warn_of_giving_up(self, reason: str) -> None:
-        if self._is_first:
+        if self._calls.is_first_caller:
             LOG.warning("from now on, one worker computes each batch whole, so more ranks bring no speed: %s", reason)
 
     # A step.
@@ -244,7 +240,7 @@ class DivisionGuard:
         if self._calls.sequel is Sequel.WHOLE:
             self._whole_steps += 1
             is_frequent = self._whole_steps >= max(WARNED_BATCHES, WARNED_SHARE * self._steps)
-            if is_frequent and not self._has_warned and self._is_first:
+            if is_frequent and not self._has_warned and self._calls.is_first_caller:
                 LOG.warning("%d of %d batches were computed whole, since %s", self._whole_steps, self._steps, reason)
             self._has_warned |= is_frequent
         raise PartGivenUp

@@ -295,13 +295,9 @@ class GradientEngine:
     async def compute(
         self, max_batches: int, before: BatchHook, after: BatchHook, refill: Callable[[], None] | None = None
     ) -> ComputeResult:
-        """Compute the gradients of the batches for one update.
+        """Compute the gradients of the batches for one update, each between the calls of `before` and `after`.
 
-        Args:
-            max_batches: The most batches to compute.
-            before: Called before each gradient.
-            after: Called after each gradient.
-            refill: Called before each batch, to assign the next span in time. Without it, all batches are of one span.
+        `refill` is called before each batch, to assign the next span in time. Without it, all batches are of one span.
         """
         transport = self._transport
         self.metric_sums.zero_()
@@ -479,7 +475,7 @@ class GradientEngine:
             undo()
             if self.calls.sequel is Sequel.TRY:
                 await self._wait(partial(guard.try_form, self._try_division), "setup")
-            if self.calls.sequel is Sequel.TRY or self.calls.rank == self.calls.list_callers()[0]:
+            if self.calls.sequel is Sequel.TRY or self.calls.is_first_caller:
                 part = guard.rewind()
             if self.calls.sequel is not Sequel.TRY:
                 return await self._compute_replaced(part, before, after)
@@ -543,8 +539,7 @@ class GradientEngine:
         """After a meeting in vain, return the whole batch on the first worker with samples, and nothing on others."""
         if self._accumulation:
             self._accumulation.first_row = 0
-        is_first = self.calls.rank == self.calls.list_callers()[0]
-        return await self.prefetcher.read_whole(part) if is_first else EMPTY_PART
+        return await self.prefetcher.read_whole(part) if self.calls.is_first_caller else EMPTY_PART
 
     def _read_counters(self) -> Tensor:
         """A copy of the integer buffers. This also brings `flat.buffers` up to date."""
@@ -680,9 +675,8 @@ class GradientEngine:
     async def state_dict(self) -> dict[str, Any]:
         """The state of the random generators, here and on a GPU, the loss scale of fp16, and unsent buffers."""
         generator = device_generator(self._device)
-        device_state = generator.get_state() if generator else None
         state: dict[str, Any] = {"random": RngState().state_dict(), "step": self._step.state_dict()}
-        state["device"] = device_state
+        state["device"] = generator.get_state() if generator else None
         if local := self._local_state.save():
             state["local"] = local
         if self._epoch_starts and (starts := self._epoch_starts.state_dict()):

@@ -66,9 +66,9 @@ class PausingEngine(GradientEngine):
         widths = [len(buffer) for buffer in context.module.buffers() if buffer.dim() == 1]
         self._room = 1 + 2 * max([_LEAST_CHANNELS, *(width for width in widths if width <= _MOST_CHANNELS)])
         # A manual step has collectives of its own between the calls, so a worker without samples runs it too.
-        follows = context.plan.step is not StepKind.MANUAL
-        self._follows_batches = follows and job.divides_batches
-        self._follows_rounds = follows and not job.divides_batches
+        self._follows = context.plan.step is not StepKind.MANUAL
+        self._follows_batches = self._follows and job.divides_batches
+        self._follows_rounds = self._follows and not job.divides_batches
         self._torch_group = context.torch_group
         self._shared_weight = 0.0
         self._derivative_pass: int | None = None  # the last backward pass in which a gather has taken a plain sum
@@ -173,7 +173,7 @@ class PausingEngine(GradientEngine):
 
     def _run_step(self, x: Any, y: Any, sums: Tensor, samples: int) -> Tensor:
         self._lists.note_batch((x, y), samples)
-        if self._weight_index is None or not (self._follows_batches or self._follows_rounds):
+        if self._weight_index is None or not self._follows:
             return super()._run_step(x, y, sums, samples)
         step = self.batch_gradient.step
         step.weigh = self._share_weight
@@ -196,10 +196,10 @@ class PausingEngine(GradientEngine):
         return loss * (divisor / self._shared_weight)
 
     def get_batch_weight(self) -> float | None:
-        return self._shared_weight if self._follows_batches or self._follows_rounds else super().get_batch_weight()
+        return self._shared_weight if self._follows else super().get_batch_weight()
 
     def _read_weight(self, sums: Tensor) -> float:
-        return self._shared_weight if self._follows_batches or self._follows_rounds else super()._read_weight(sums)
+        return self._shared_weight if self._follows else super()._read_weight(sums)
 
     # What the step calls.
 

@@ -130,9 +130,7 @@ class Prefetcher:
         if pending is None or self.loader.cut or not all(source.ready for source in pending.sources):
             return None
         batch = self._assemble(epoch, index, pending)
-        if batch and batch.fault is None:
-            return batch.samples
-        return None
+        return batch.samples if batch and batch.fault is None else None
 
     def _fill(self) -> None:
         """Start to read the next batches in order, as far as there is room; for the very next, room is made."""

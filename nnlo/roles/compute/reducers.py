@@ -62,15 +62,10 @@ class Exchange:
             self._early_buckets.begin(samples)
 
     def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
-        """Hand in this rank's update.
+        """Hand in this rank's update, `vector`, which may be overwritten, and the model's float `buffers`.
 
-        Args:
-            vector: The update, which may be overwritten.
-            buffers: The model's float buffers.
-            samples: Their weight in the mean, which is usually the number of samples behind them.
-
-        Returns:
-            Whether both are finite; otherwise the update is left out.
+        `samples` is their weight in the mean, usually the number of samples behind them. Returns whether both are
+        finite; otherwise the update is left out.
         """
         return is_all_finite(vector) and is_all_finite(buffers)
 
@@ -124,15 +119,10 @@ class Reducer(Exchange, ABC):
 
     @abstractmethod
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
-        """Combine the updates of all ranks.
+        """Return the combined updates of all ranks, shape (n,). This overwrites the `vector` that was submitted.
 
-        Args:
-            vector: What was submitted, which is overwritten.
-            samples: The weight of each rank's update, as for `submit`; not all are 0, and one with 0 is left out.
-            version: The number of steps so far.
-
-        Returns:
-            The result, shape (n,).
+        `samples` has the weight of each rank's update; not all are 0, and one with 0 is left out. `version` is the
+        number of steps so far.
         """
 
 

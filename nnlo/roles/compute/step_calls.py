@@ -102,6 +102,10 @@ class StepCalls:
         """The ranks that have made the last gather, and not only followed it."""
         return list(compress(range(self._workers.size), self._are_callers))
 
+    @property
+    def is_first_caller(self) -> bool:
+        return self.rank == self.list_callers()[0]
+
     async def add_up(self, call: float, vector: Tensor) -> Tensor:
         """The sum of the workers' vectors, in float64. Raises CallsDiffer on all of them if their calls differ."""
         await self._meet(call, [as_array(vector.double())])
@@ -341,11 +345,10 @@ class NormCalls(StepCalls):
     def _sum_on_devices(self, vector: Tensor | None, length: int) -> Tensor | None:
         """Queue the sum of the workers' vectors. It is in float64, since a worker that only follows knows no type."""
         assert self._torch_group is not None
-        total = (
-            torch.zeros(length, dtype=torch.float64, device=self._device)
-            if vector is None
-            else vector.to(torch.float64, copy=True)
-        )
+        if vector is None:
+            total = torch.zeros(length, dtype=torch.float64, device=self._device)
+        else:
+            total = vector.to(torch.float64, copy=True)
         self._torch_group.all_reduce(total).wait()  # the device does, and the host goes on
         return None if vector is None else total.to(vector.dtype)
 

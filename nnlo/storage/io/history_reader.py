@@ -78,11 +78,8 @@ def _no_history_error(path: Path) -> DataError:
 
 
 def _is_history(document: Any) -> bool:
-    if (
-        not isinstance(document, Mapping)
-        or not isinstance(document.get("epochs"), list)
-        or not matches_schema(document, _HISTORY_SCHEMA)
-    ):
+    has_epochs = isinstance(document, Mapping) and isinstance(document.get("epochs"), list)
+    if not (has_epochs and matches_schema(document, _HISTORY_SCHEMA)):
         return False
     points = [*document["epochs"], *(document.get("validations") or ()), *(document.get("steps") or ())]
     return all(point and point.get("epoch") is not None for point in points)
