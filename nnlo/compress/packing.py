@@ -45,7 +45,7 @@ def pack(codes: Tensor, bits: int, memory: Tensor) -> None:
         return
     source = codes.numpy()
     target = memory.numpy()
-    for block, shift, width, part in _planes(len(source), bits):
+    for block, shift, width, part in _blocks(len(source), bits):
         _pack_plane(source[block] >> shift if shift else source[block], width, target[part])
 
 
@@ -56,7 +56,7 @@ def unpack(memory: Tensor, bits: int, out: Tensor) -> None:
         return
     source = memory.numpy()
     target = out.numpy()
-    for block, shift, width, part in _planes(len(target), bits):
+    for block, shift, width, part in _blocks(len(target), bits):
         if shift == 0:
             _unpack_plane(source[part], width, target[block])
         else:
@@ -67,48 +67,50 @@ def unpack(memory: Tensor, bits: int, out: Tensor) -> None:
 
 def cut_packed(memory: Tensor, n: int, bits: int, start: int, stop: int, out: Tensor) -> None:
     """Write codes `start` to `stop - 1` of the `n` that are packed in `memory` to `out`, packed as well."""
-    source = memory.numpy()
-    target = out.numpy()
-    for width in _plane_widths(bits):
+    for (_, width, plane), (_, _, cut_plane) in zip(_planes(n, bits), _planes(stop - start, bits), strict=True):
         first, shift = divmod(start * width, 8)
-        size = packed_bytes(stop - start, width)
-        target[:size] = source[first : first + size]
+        source = memory.numpy()[plane.start + first :]
+        target = out.numpy()[cut_plane]
+        target[:] = source[: len(target)]
         if shift:
-            following = source[first + 1 : first + size + 1]
-            target[:size] >>= shift
+            following = source[1 : len(target) + 1]
+            target >>= shift
             target[: len(following)] |= following << 8 - shift
-        source = source[packed_bytes(n, width) :]
-        target = target[size:]
 
 
-def _plane_widths(bits: int) -> Iterator[int]:
-    while bits:
-        width = next(width for width in (16, 8, bits) if width <= bits)
-        yield width
-        bits -= width
+def _planes(n: int, bits: int) -> Iterator[tuple[int, int, slice]]:
+    """For each plane of n codes: its lowest bit, how many bits, and which bytes."""
+    shift = start = 0
+    while shift < bits:
+        width = next(width for width in (16, 8, bits - shift) if shift + width <= bits)
+        stop = start + packed_bytes(n, width)
+        yield shift, width, slice(start, stop)
+        shift += width
+        start = stop
+
+
+def _blocks(n: int, bits: int) -> Iterator[tuple[slice, int, int, slice]]:
+    """For each block and plane of n codes: which codes, their lowest bit, how many bits, and which bytes."""
+    for first in range(0, n, BLOCK):
+        count = min(BLOCK, n - first)
+        for shift, width, plane in _planes(n, bits):
+            begin = plane.start + first * width // 8
+            yield slice(first, first + count), shift, width, slice(begin, begin + packed_bytes(count, width))
 
 
 def _pack_on_device(codes: Tensor, bits: int, memory: Tensor) -> None:
     codes = codes.to(torch.uint8 if bits <= 8 else torch.int32)
-    shift = 0
-    for width in _plane_widths(bits):
-        size = packed_bytes(len(codes), width)
-        memory[:size] = _regroup_bits(codes >> shift if shift else codes, width, 8, size)
-        memory = memory[size:]
-        shift += width
+    for shift, width, plane in _planes(len(codes), bits):
+        memory[plane] = _regroup_bits(codes >> shift if shift else codes, width, 8, plane.stop - plane.start)
 
 
 def _unpack_on_device(memory: Tensor, bits: int, out: Tensor) -> None:
-    shift = 0
-    for width in _plane_widths(bits):
-        size = packed_bytes(len(out), width)
-        plane = _regroup_bits(memory[:size].to(torch.uint8 if bits <= 8 else torch.int32), 8, width, len(out))
+    for shift, width, plane in _planes(len(out), bits):
+        codes = _regroup_bits(memory[plane].to(torch.uint8 if bits <= 8 else torch.int32), 8, width, len(out))
         if shift:
-            out.add_(plane << shift)
+            out.add_(codes << shift)
         else:
-            out.copy_(plane)
-        memory = memory[size:]
-        shift += width
+            out.copy_(codes)
 
 
 def _regroup_bits(numbers: Tensor, old: int, new: int, count: int) -> Tensor:
@@ -121,18 +123,6 @@ def _regroup_bits(numbers: Tensor, old: int, new: int, count: int) -> Tensor:
     length = count * (new // unit)
     digits = torch.cat([digits[:length], digits.new_zeros(max(0, length - len(digits)))])
     return (digits.view(count, new // unit) << shifts[: new // unit]).sum(1, dtype=numbers.dtype)
-
-
-def _planes(n: int, bits: int) -> Iterator[tuple[slice, int, int, slice]]:
-    """For each block and plane of n codes: which codes, their lowest bit, how many bits, and which bytes."""
-    for first in range(0, n, BLOCK):
-        count = min(BLOCK, n - first)
-        shift = start = 0
-        for width in _plane_widths(bits):
-            begin = start + first * width // 8
-            yield slice(first, first + count), shift, width, slice(begin, begin + packed_bytes(count, width))
-            shift = shift + width
-            start = start + packed_bytes(n, width)
 
 
 def _pack_plane(codes: Array, width: int, memory: Array) -> None:

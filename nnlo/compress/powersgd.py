@@ -54,16 +54,17 @@ class Powersgd(Reduction[PowersgdOptions]):
         if narrowest is not None and settings.rank > max_rank:
             matrix = f"'{narrowest.name}' of shape {' x '.join(map(str, narrowest.shape))}"
             raise OptionsError(f"rank {settings.rank} is too large for {matrix}: the largest is rank={max_rank}")
-        self._dense_start = settings.rank * sum(slot.shape[0] for slot in self._matrices)
-        dense_numel = sum(slot.size for slot in self._dense_slots)
-        self._first = torch.zeros(self._dense_start + dense_numel, dtype=layout.dtype, device="cpu")
-        self._second_numel = settings.rank * sum(_count_columns(slot) for slot in self._matrices)
-        self.nbytes = (len(self._first) + self._second_numel) * layout.dtype.itemsize
+        # The number of elements of each P, of each uncompressed tensor, and of each Q.
+        self._p_sizes = [settings.rank * slot.shape[0] for slot in self._matrices]
+        self._dense_sizes = [slot.size for slot in self._dense_slots]
+        self._q_sizes = [settings.rank * _count_columns(slot) for slot in self._matrices]
+        self._first = torch.zeros(sum(self._p_sizes) + sum(self._dense_sizes), dtype=layout.dtype, device="cpu")
+        self.nbytes = (len(self._first) + sum(self._q_sizes)) * layout.dtype.itemsize
 
     def init(self, seed: int, feedback: bool = False) -> State:
         """The initial Q, which is the same on all ranks: it does not depend on the sender's `seed`."""
         generator = torch.Generator().manual_seed(SEED)
-        return {"q": torch.randn(self._second_numel, generator=generator, dtype=self.layout.dtype, device="cpu")}
+        return {"q": torch.randn(sum(self._q_sizes), generator=generator, dtype=self.layout.dtype, device="cpu")}
 
     def reduce(self, vector: Tensor, own: Tensor | None, state: State) -> Iterator[Tensor]:
         first = scratch_for(vector, self._first)
@@ -108,25 +109,15 @@ class Powersgd(Reduction[PowersgdOptions]):
     def _factors(self, vector: Tensor, first: Tensor, second: Tensor) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
         """A, P and Q of each matrix, of shapes (p, q), (p, r) and (q, r)."""
         rank = self.settings.rank
-        left = 0
-        right = 0
-        for slot in self._matrices:
-            rows = slot.shape[0]
-            columns = _count_columns(slot)
-            yield (
-                slot.view(vector).view(rows, columns),
-                first[left : left + rows * rank].view(rows, rank),
-                second[right : right + columns * rank].view(columns, rank),
-            )
-            left += rows * rank
-            right += columns * rank
+        all_p = first[: sum(self._p_sizes)].split_with_sizes(self._p_sizes)
+        for slot, p, q in zip(self._matrices, all_p, second.split_with_sizes(self._q_sizes), strict=True):
+            yield slot.view(vector).view(slot.shape[0], -1), p.view(-1, rank), q.view(-1, rank)
 
     def _dense_tensors(self, vector: Tensor, first: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
         """Each uncompressed tensor, flattened to shape (n,), and its place in the first sum."""
-        start = self._dense_start
-        for slot in self._dense_slots:
-            yield slot.view(vector).view(-1), first[start : start + slot.size].view(-1)
-            start += slot.size
+        places = first[sum(self._p_sizes) :].split_with_sizes(self._dense_sizes)
+        for slot, place in zip(self._dense_slots, places, strict=True):
+            yield slot.view(vector).view(-1), place
 
 
 def _is_matrix(slot: TensorSlot) -> bool:

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from nnlo.compress import Compressor
-from nnlo.compress.fitted import WIDTHS, FittedBins
+from nnlo.compress.bins import WIDTHS, FittedBins
 from nnlo.compress.sliced import SlicedCodec
 from tests.support.codecs import ALL, codec_of, layout_of, random_vector, through
 
