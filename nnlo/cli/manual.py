@@ -19,7 +19,7 @@ from nnlo.algos import MODES
 from nnlo.cli.command import Command, format_default
 from nnlo.combinations import RULES, Rule, split_terms
 from nnlo.options import default_of
-from nnlo.resolve.compiled import optimizes_on_workers
+from nnlo.resolve.defaults import optimizes_on_workers
 
 #: The modules of commands that are not drivers.
 _COMMANDS = {

@@ -65,7 +65,7 @@ from nnlo.optimize.training.stored import (
 from nnlo.optimize.training.trial_checks import TrialChecks, build_algo, check_split_of_weights, check_validation_files
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import build_options, flag_of, to_plain_value
-from nnlo.resolve.compiled import select_compiled_optimizer
+from nnlo.resolve.defaults import select_compiled_optimizer
 from nnlo.resolve.fit import plain_options
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.overrides import log_overrides

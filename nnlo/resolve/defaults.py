@@ -15,16 +15,24 @@ from nnlo.model.spec import ModelSpec
 from nnlo.optim import OPTIMIZERS
 from nnlo.optim.spec import MODEL_OPTIMIZER, SETTING_ALIASES, OptimizerSpec, optimizer_name
 from nnlo.options import build_options, flag_of
-from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, optimizes_on_workers
 from nnlo.resolve.option_set import OptionSet, Values
 from nnlo.resolve.readers import VAL_NAME_OPTIONS
 from nnlo.training.algo import Algo, brings_rate
 from nnlo.training.config.applicable import drop_conflicting_defaults, drop_inapplicable
-from nnlo.training.config.core import OptimizerArguments, find_mode, model_option_names, optimizer_settings
+from nnlo.training.config.core import (
+    OptimizerArguments,
+    TrainingArguments,
+    find_mode,
+    model_option_names,
+    optimizer_settings,
+    option_names,
+)
 from nnlo.training.config.legacy import DUMMY_LOSS
 from nnlo.training.default_mode import with_implied_mode
 from nnlo.training.scale import format_option, has_rate
 
+#: The options that name an optimizer. Those of easgd stand for its SGD.
+OPTIMIZER_OPTIONS = ("optimizer", "worker_optimizer", "elastic_lr", "elastic_momentum")
 #: Default options that hold only for the optimizer that they come with.
 _OPTIMIZER_SETTINGS = ("lr", "momentum", "optimizer_params")
 
@@ -81,6 +89,22 @@ def resolve_layers(
         applicable.pop(SETTING_ALIASES.get(name, name), None)
     layers = (of_mode, dataset_defaults, of_model)
     return user_options, *({name: applicable[name] for name in layer if name in applicable} for layer in layers)
+
+
+def optimizes_on_workers(options: Values) -> bool:
+    """Whether the mode of these options has no optimizer but that of its workers."""
+    mode = MODES[options.get("mode", TrainingArguments.mode)]
+    return not mode.needs_optimizer and "worker_optimizer" in option_names(mode.options)
+
+
+def select_compiled_optimizer(mode: str) -> dict[str, str]:
+    """The option by which a mode trains with the optimizer of `compile()`; empty if the mode takes no optimizer.
+
+    To find a compiled optimizer, a search calls `get_model` one extra time, on one rank.
+    """
+    if optimizes_on_workers({"mode": mode}):
+        return {"worker_optimizer": MODEL_OPTIMIZER}
+    return {"optimizer": MODEL_OPTIMIZER} if MODES[mode].needs_optimizer else {}
 
 
 def give_optimizer_to_workers(options: Values) -> dict[str, Any]:

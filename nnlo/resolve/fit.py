@@ -24,8 +24,7 @@ from nnlo.model.spec import ModelSpec
 from nnlo.optim.instances import OptimizerInstances
 from nnlo.optim.optimizer_set import as_list
 from nnlo.optim.spec import check_optimizer
-from nnlo.resolve.compiled import optimizes_on_workers, select_compiled_optimizer
-from nnlo.resolve.defaults import give_optimizer_to_workers
+from nnlo.resolve.defaults import give_optimizer_to_workers, optimizes_on_workers, select_compiled_optimizer
 from nnlo.resolve.option_set import OptionSet, Values
 from nnlo.resolve.training import ResolvedConfig, build_manager
 from nnlo.runtime.trial_scope import TrialScope

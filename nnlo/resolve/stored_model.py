@@ -136,10 +136,9 @@ def make_builder(comm: Any, source: ModelSpec, options: Mapping[str, Any], param
         builder.checkpoint = _find_checkpoint(weights, build_options(CheckpointArguments, options))
         builder.takes_best = bool({**source.defaults, **options}.get("restore_best_weights"))
     provenance = builder.read_provenance() or {}
-    if builder.checkpoint:
-        initial = provenance.get("initial_weights")
-        if builder.weights is None and initial and Path(initial).is_file():
-            builder.weights = Path(initial)
+    initial = provenance.get("initial_weights")
+    if builder.checkpoint and builder.weights is None and initial and Path(initial).is_file():
+        builder.weights = Path(initial)
     stored = provenance.get("model_params", {})
     if not trains:
         taken = _take_params(builder, stored, options.get("model_params", {}))

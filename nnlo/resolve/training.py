@@ -38,7 +38,6 @@ from nnlo.model import load_model
 from nnlo.model.spec import ModelSpec
 from nnlo.options import Options, build_options, flag_of
 from nnlo.reporting.callback_options import CallbackArguments
-from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, select_compiled_optimizer
 from nnlo.resolve.data_lists import (
     check_val_keys,
     find_data_lists,
@@ -48,7 +47,13 @@ from nnlo.resolve.data_lists import (
     scores_only_test_data,
     with_test_files,
 )
-from nnlo.resolve.defaults import describe_unused_defaults, model_defaults, resolve_layers
+from nnlo.resolve.defaults import (
+    OPTIMIZER_OPTIONS,
+    describe_unused_defaults,
+    model_defaults,
+    resolve_layers,
+    select_compiled_optimizer,
+)
 from nnlo.resolve.foreign_flags import ForeignArguments
 from nnlo.resolve.option_set import OptionSet, Values
 from nnlo.resolve.readers import (

@@ -49,7 +49,7 @@ from nnlo.optimize.training.space_checks import list_probe_points
 from nnlo.optimize.training.stored import SEED_OF_BUILD
 from nnlo.optimize.trial import Parameters
 from nnlo.options import build_options, to_plain_value
-from nnlo.resolve.compiled import optimizes_on_workers
+from nnlo.resolve.defaults import optimizes_on_workers
 from nnlo.resolve.fit import (
     OBJECT_KEYWORDS,
     build_fit_manager,

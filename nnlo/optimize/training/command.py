@@ -14,7 +14,7 @@ from nnlo.optimize.objective import LAST, RESOURCES, FigureOfMerit
 from nnlo.optimize.training.options import TrialOptions
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import Options, fields_of, flag_of, hints_of, parse_params, to_plain_value, unwrap_optional
-from nnlo.resolve.compiled import OPTIMIZER_OPTIONS
+from nnlo.resolve.defaults import OPTIMIZER_OPTIONS
 from nnlo.text.redaction import mask, redact
 from nnlo.training.config.core import (
     DataArguments,

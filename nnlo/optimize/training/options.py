@@ -13,7 +13,7 @@ from nnlo.optim.spec import SETTINGS_WITH_FLAG, takes_setting
 from nnlo.optimize.training.names import SearchedNames
 from nnlo.optimize.trial import Parameters
 from nnlo.options import build_options, unwrap_optional
-from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, optimizes_on_workers, select_compiled_optimizer
+from nnlo.resolve.defaults import OPTIMIZER_OPTIONS, optimizes_on_workers, select_compiled_optimizer
 from nnlo.resolve.fit import plain_options
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig
