@@ -149,9 +149,7 @@ class OptimizerRegistry(Registry[OptimizerKind]):
 
     def __getitem__(self, name: str) -> OptimizerKind:
         if name in _TORCH_CLASSES and not super().__contains__(name):
-            if name == "muon":
-                return OptimizerKind(Muon, is_flat=False)
-            return OptimizerKind(_TORCH_CLASSES[name], is_flat=False)
+            return OptimizerKind(Muon if name == "muon" else _TORCH_CLASSES[name], is_flat=False)
         return super().__getitem__(name)
 
 

@@ -391,7 +391,7 @@ class _HookModes:
         self._trained: dict[str, nn.Module] = {}  # the layers that will go on in training mode
 
     @contextmanager
-    def lend(self, model: nn.Module, trains_on: bool = True) -> Iterator[None]:
+    def lend(self, model: nn.Module, trains_on: bool) -> Iterator[None]:
         """Put the model in eval mode, and then restore each layer's mode. Without `trains_on`, hooks may set modes."""
         self._model = model
         self._trained = {name: layer for name, layer in model.named_modules() if trains_on and layer.training}
@@ -408,10 +408,8 @@ class _HookModes:
         if model is None:
             yield
             return
-        if may_change_training and self._trained:  # watching takes a global hook, with which torch.export fails
-            with self._refuse_single_layers(model):
-                yield
-        else:
+        # Watching takes a global hook, with which torch.export fails.
+        with self._refuse_single_layers(model) if may_change_training and self._trained else nullcontext():
             yield
         if any(layer.training for layer in model.modules()):
             model.eval()

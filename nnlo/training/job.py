@@ -47,7 +47,6 @@ class Job:
         val_data: Reads the validation files; it is the object `data` itself only if the user has given none.
         has_default_metrics: The user has named no metrics, so a step or a model with a loss of its own has none.
         is_optimizer_chosen: The user or the model file has named the optimizer.
-        topology: The roles of the ranks.
         seeds: What the random numbers follow from.
         scored_files: The validation and test files, as the user has named them.
         kind: Answers what differs between `fit` and a custom loop.

@@ -19,7 +19,6 @@ class NodeView:
     """What rank 0 knows of the nodes.
 
     Attributes:
-        job: The job, as it is trained.
         models: Yields the number, from 0, and the model of each node that has sent its weights; all share one module.
         make_val_loader: Makes a loader of the validation data; None without any.
     """

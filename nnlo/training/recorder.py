@@ -15,6 +15,7 @@ Entry = dict[str, Any]
 
 _COUNT_KEYS = ("epoch", "seconds", "samples", "updates", "evaluations", "bytes_up", "bytes_down")
 _UNAPPLIED_KEYS = ("refused", "refused_samples", "late", "late_samples", "skipped", "skipped_samples")
+_UNAPPLIED_SAMPLES = ("refused_samples", "late_samples", "skipped_samples")
 #: The key of the epoch whose weights a callback would restore if the training ended with this entry.
 RESTORED_EPOCH = "restored_epoch"
 #: The keys of a history entry that are not its loss or metrics.
@@ -81,9 +82,7 @@ class EpochRecorder:
         )
         self._staleness_counts: dict[int, int] = {}
         self._steps = 0
-        self._refused_samples = 0
-        self._late_samples = 0
-        self._skipped_samples = 0
+        self._unapplied = dict.fromkeys(_UNAPPLIED_SAMPLES, 0)
 
     def state_dict(self) -> Entry:
         """The totals of the current epoch."""
@@ -96,9 +95,7 @@ class EpochRecorder:
             "tallies": tallies,
             "delays": dict(self._staleness_counts),
             "steps": self._steps,
-            "refused_samples": self._refused_samples,
-            "late_samples": self._late_samples,
-            "skipped_samples": self._skipped_samples,
+            **self._unapplied,
         }
 
     def load_state_dict(self, state: Entry) -> None:
@@ -107,9 +104,7 @@ class EpochRecorder:
         self._start_time = state["began"]
         self._steps = state["steps"]
         self._staleness_counts = dict(state["delays"])
-        self._refused_samples = state["refused_samples"]
-        self._late_samples = state["late_samples"]
-        self._skipped_samples = state["skipped_samples"]
+        self._unapplied = {key: state[key] for key in _UNAPPLIED_SAMPLES}
         for worker, saved in state["tallies"].items():
             tally = self._totals_by_worker[worker]
             for name, value in saved.items():
@@ -171,19 +166,19 @@ class EpochRecorder:
         Its loss and metrics are ignored.
         """
         self._totals_by_worker[worker].refused += 1
-        self._refused_samples += samples
+        self._unapplied["refused_samples"] += samples
 
     def record_skipped(self, worker: int, samples: int) -> None:
         """Count a batch of `worker` that could not be read; its samples still count towards the epoch."""
         self._totals_by_worker[worker].skipped += 1
-        self._skipped_samples += samples
+        self._unapplied["skipped_samples"] += samples
 
     def record_late(self, worker: int, samples: int, busy_seconds: float) -> None:
         """Count an update of `worker` that came too late to be applied; its loss and metrics are ignored."""
         tally = self._totals_by_worker[worker]
         tally.late += 1
         tally.busy_seconds += busy_seconds
-        self._late_samples += samples
+        self._unapplied["late_samples"] += samples
 
     def record_received(self, worker: int, nbytes: int) -> None:
         """Count a message of `nbytes` bytes from `worker`, or from an aggregator on behalf of it and others."""
@@ -212,28 +207,26 @@ class EpochRecorder:
         """
         seconds = self.seconds() if end is None else end
         elapsed = seconds - self._start_time
-        tallies = [tally for _, tally in sorted(self._totals_by_worker.items())]
+        by_worker = sorted(self._totals_by_worker.items())
+        tallies = [tally for _, tally in by_worker]
         entry = {
             "epoch": epoch_number,
             "seconds": seconds,
             "samples": clock_samples,
             "updates": self._steps,
             "refused": sum(tally.refused for tally in tallies),
-            "refused_samples": self._refused_samples,
+            "refused_samples": self._unapplied["refused_samples"],
             "late": sum(tally.late for tally in tallies),
-            "late_samples": self._late_samples,
+            "late_samples": self._unapplied["late_samples"],
             "skipped": sum(tally.skipped for tally in tallies),
-            "skipped_samples": self._skipped_samples,
+            "skipped_samples": self._unapplied["skipped_samples"],
             **self._means(tallies),
             "staleness": _summarize_staleness(self._staleness_counts),
             "bytes_up": sum(tally.bytes_up for tally in tallies),
             "bytes_down": sum(tally.bytes_down for tally in tallies),
             "samples_per_second": _ratio(sum(tally.samples for tally in tallies), elapsed),
             "lr": lr,
-            "ranks": {
-                str(worker): self._worker_entry(tally, elapsed)
-                for worker, tally in sorted(self._totals_by_worker.items())
-            },
+            "ranks": {str(worker): self._worker_entry(tally, elapsed) for worker, tally in by_worker},
         }
         self._reset()
         self._start_time = seconds

@@ -16,7 +16,7 @@ from nnlo.optim.spec import SETTINGS_WITH_FLAG, takes_setting
 from nnlo.options import build_options, fields_of, flag_of
 from nnlo.runtime.launcher import launched_rank
 from nnlo.topology.graphs import DEFAULT_GRAPH, GRAPH_OF_OPTION
-from nnlo.training.config.core import ScheduleArguments, find_mode, modes_with_option, optimizer_names
+from nnlo.training.config.core import OptimizerArguments, ScheduleArguments, find_mode, modes_with_option, option_names
 
 #: The options that set the steps in modes without --optimizer.
 _OWN_STEPS = ("worker_optimizer", "worker_optimizer_params", "elastic_lr", "gem_lr")
@@ -76,7 +76,7 @@ def _find_unread(options: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
     rest: the settings that it does read.
     """
     mode = MODES.canonical(find_mode(options))
-    unused = set[str]() if MODES[mode].needs_optimizer else optimizer_names()
+    unused = set[str]() if MODES[mode].needs_optimizer else option_names(OptimizerArguments)
     unused |= set() if MODES[mode].clips else {"clip_norm", "clip_value"}
     if mode in modes_with_option("graph") and mode not in modes_with_option("cycle_data"):
         unused = unused | {"cycle_data"}  # the nodes of a graph always cycle

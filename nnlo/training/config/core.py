@@ -415,15 +415,11 @@ def check_mode_options(mode: str, names: Iterable[str]) -> None:
         modes = modes_with_option(name)
         if modes and MODES.canonical(mode) not in modes:
             raise OptionsError(f"{flag_of(name)} is not read by --mode {mode}, but by {', '.join(modes)}: drop it")
-        if not MODES[mode].needs_optimizer and name in optimizer_names():
+        if not MODES[mode].needs_optimizer and name in option_names(OptimizerArguments):
             instead = MODES[mode].instead.get(name)
             advice = f"give {instead}, or drop it" if instead else "drop it"
             readers = ", ".join(other for other in MODES if MODES[other].needs_optimizer)
             raise OptionsError(f"{flag_of(name)} is not read by --mode {mode}, but by {readers}: {advice}")
-
-
-def optimizer_names() -> set[str]:
-    return option_names(OptimizerArguments)
 
 
 def model_option_names() -> set[str]:

@@ -52,7 +52,6 @@ class DeviceArguments(Options):
 
     @property
     def requires_gpu(self) -> bool:
-        """Whether GPUs are required."""
         return self.device not in (AUTO, CPU) or self.max_gpus is not None
 
     @property

@@ -55,6 +55,8 @@ _CONVERSIONS: dict[str, Callable[[Any], Any]] = {
     "shuffle_buffer": lambda size: int(size) if isinstance(size, float) and size.is_integer() else size,
     "keep_best": lambda words: words if isinstance(words, str) else tuple(words),
 }
+#: Keywords that set the attribute of their name, and no option. The flag --verbose sets the log level instead.
+_ATTRIBUTE_KEYWORDS = ("verbose", "is_trial", "downpour_reason", "shares_gpu", "scored_set", "scheduler", "delay")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -105,22 +107,22 @@ class RunConfig:
     schedule: Schedule
     warmup_steps: float | None
     has_warmup: bool
-    scheduler: SchedulerFunction | None
+    scheduler: SchedulerFunction | None = None
     scheduler_interval: str | None
     ema: float | None
     rules: tuple[StoppingRule, ...]
     exports: tuple[str, ...]
     callbacks: tuple[Callback, ...]
     start_timeout: float
-    verbose: bool
-    is_trial: bool
-    scored_set: ScoredSet
-    delay: Callable[[int], float] | None
+    verbose: bool = False
+    is_trial: bool = False
+    scored_set: ScoredSet = VALIDATION_SET
+    delay: Callable[[int], float] | None = None
     arguments: Mapping[str, Any]
     facts: Facts
     default_flags: frozenset[str]
-    downpour_reason: str
-    shares_gpu: bool
+    downpour_reason: str = ""
+    shares_gpu: bool = False
     splits_by_mode: bool = False
 
     def __post_init__(self) -> None:
@@ -167,13 +169,7 @@ class RunConfig:
         callbacks = overrides.pop("callbacks", ())
         if isinstance(callbacks, Callback) or is_keras(callbacks, "Callback"):
             raise OptionsError(f"callbacks must be a list: give [{type(callbacks).__name__}()]")
-        verbose = overrides.pop("verbose", False)  # the flag of this name sets the log level instead
-        is_trial = overrides.pop("is_trial", False)
-        downpour_reason = overrides.pop("downpour_reason", "")
-        shares_gpu = overrides.pop("shares_gpu", False)
-        scored_set = overrides.pop("scored_set", VALIDATION_SET)
-        scheduler = overrides.pop("scheduler", None)
-        delay = overrides.pop("delay", None)
+        attributes = {name: overrides.pop(name) for name in _ATTRIBUTE_KEYWORDS if name in overrides}
         arguments = overrides.pop("arguments", None) or {}
         fold = overrides.pop("train_split") if isinstance(overrides.get("train_split"), Fold) else None
         sizes = None
@@ -181,13 +177,15 @@ class RunConfig:
             sizes = SampleSizes.of(overrides.pop("sample_sizes"))
         options: dict[str, Any] = dict(ChainMap(overrides, *map(dict, layers)))
         if Observer.current:
-            options = Observer.current.begin_training(options | {"is_trial": is_trial})
+            options = Observer.current.begin_training(options | {"is_trial": attributes.get("is_trial", False)})
             callbacks = ()
-            verbose = False
+            attributes["verbose"] = False
         if options.get("split_batches"):
             options.setdefault("master_trains", True)
-        schedule = Schedule.of(options.pop("schedule")) if "schedule" in overrides else make_schedule(options)
+        schedule = Schedule.of(options.pop("schedule")) if "schedule" in overrides else None
         schedule_options = build_options(ScheduleArguments, options)
+        if schedule is None:
+            schedule = Schedule.of(schedule_options.schedule, schedule_options.schedule_params, schedule_options.warmup)
         folder = options.pop("output", str(OutputArguments.output))
         exports = resolve_export_formats(options.pop("export", WeightsArguments.export))
         rules = make_stopping_rules(options.pop("early_stopping", None), options.pop("target_metric", None))
@@ -209,6 +207,7 @@ class RunConfig:
             defaults.add("epochs")
         return cls(
             **sections,
+            **attributes,
             facts=facts,
             default_flags=frozenset(map(flag_of, defaults)),
             folder=folder,
@@ -217,27 +216,14 @@ class RunConfig:
             schedule=schedule,
             warmup_steps=schedule_options.warmup_steps,
             has_warmup="warmup" in options or schedule.warmup > 0 or schedule_options.warmup_steps is not None,
-            scheduler=scheduler,
             scheduler_interval=schedule_options.scheduler_interval,
             ema=schedule_options.ema,
             rules=tuple(rules),
             exports=exports,
             callbacks=_join_keras_callbacks(list(callbacks)),
             start_timeout=choose_start_timeout(options),
-            verbose=verbose,
-            is_trial=is_trial,
-            scored_set=scored_set,
-            delay=delay,
             arguments=arguments,
-            downpour_reason=downpour_reason,
-            shares_gpu=shares_gpu,
         )
-
-
-def make_schedule(*layers: Mapping[str, Any]) -> Schedule:
-    """Build the learning rate schedule from options. Raises OptionsError."""
-    options = build_options(ScheduleArguments, *layers)
-    return Schedule.of(options.schedule, options.schedule_params, options.warmup)
 
 
 def _join_keras_callbacks(callbacks: list[Any]) -> tuple[Callback, ...]:

@@ -217,9 +217,7 @@ class JobPlan(FindingHolder):
     @property
     def has_staleness(self) -> bool:
         """Whether an update may be applied to newer weights than it was computed from."""
-        if not self.has_server:
-            return False
-        return self.server.pipelined or (self.topology.workers > 1 and not self.server.synchronous)
+        return self.is_pipelined or (self.has_server and self.topology.workers > 1 and not self.server.synchronous)
 
     @property
     def splits_batches(self) -> bool:
@@ -364,7 +362,7 @@ class JobPlan(FindingHolder):
 
     @property
     def is_pipelined(self) -> bool:
-        return self.algorithm.pattern is Pattern.SERVER and self.server.pipelined
+        return self.has_server and self.server.pipelined
 
     @property
     def server(self) -> ServerAlgorithm:

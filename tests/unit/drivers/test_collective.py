@@ -15,7 +15,7 @@ from nnlo.options import build_options
 from nnlo.resolve.training import make_algo
 from nnlo.training.algo import Algo
 from nnlo.training.config.core import ModelArguments, TrainingArguments
-from nnlo.training.config.run_config import make_schedule
+from nnlo.training.config.run_config import RunConfig
 from tests.support.jobs import Rows, labelled, train_here
 
 
@@ -52,7 +52,7 @@ def test_the_worker_optimizer_brings_the_rate_that_schedules_change() -> None:
     argv = ["--mode", "local", "--worker-optimizer", "momentum", "--worker-optimizer-params", "lr=0.25"]
     argv += ["--schedule", "step"]
     assert algo(*argv).algorithm.rate == 0.25
-    assert make_schedule(*[command().parse(argv)]).recorded()["name"] == "step"
+    assert RunConfig.of(command().parse(argv)).schedule.recorded()["name"] == "step"
 
 
 @pytest.mark.parametrize(
