@@ -30,17 +30,11 @@ def file_stems(names: Iterable[str], keep: str = "") -> dict[str, str]:
     It is the name's `slug`. A hash of the name is appended if that is too long, or if another name has the same one on
     a file system that ignores case.
     """
-    slugs = {name: slug(name, keep) for name in names}
-    uses = Counter(map(_fold, slugs.values()))
-    return {
-        name: stem if uses[_fold(stem)] == 1 and stem == truncate(stem) else f"{truncate(stem)}-{_hash(name)}"
-        for name, stem in slugs.items()
-    }
-
-
-def _fold(stem: str) -> str:
-    return unicodedata.normalize("NFD", stem).casefold()
-
-
-def _hash(name: str) -> str:
-    return blake2b(name.encode(errors="surrogatepass"), digest_size=6).hexdigest()
+    stems = {name: slug(name, keep) for name in names}
+    folded = {name: unicodedata.normalize("NFD", stem).casefold() for name, stem in stems.items()}
+    uses = Counter(folded.values())
+    for name, stem in stems.items():
+        if uses[folded[name]] > 1 or stem != truncate(stem):
+            digest = blake2b(name.encode(errors="surrogatepass"), digest_size=6).hexdigest()
+            stems[name] = f"{truncate(stem)}-{digest}"
+    return stems

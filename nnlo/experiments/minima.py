@@ -14,7 +14,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.experiments.file_names import file_stems
 from nnlo.experiments.results import RunResult
 from nnlo.experiments.runs import RunSpec
-from nnlo.experiments.yaml_document import without_flags
+from nnlo.experiments.yaml_document import flags_as_keys
 from nnlo.landscape.analysis import Analysis
 from nnlo.landscape.options import LandscapeOptions
 from nnlo.landscape.plots import Results, draw, draw_comparison
@@ -97,7 +97,7 @@ class MinimumProbe:
             world = VirtualWorld(1) if is_virtual else self._trainer.world
             landscape = world.run(measure)
         except (OptionsError, DataError) as error:
-            return result and replace(result, outcome=f"failed: {without_flags('landscape', error)}")
+            return result and replace(result, outcome=f"failed: landscape: {flags_as_keys(error)}")
         return result and replace(result, landscape=landscape or {})
 
 

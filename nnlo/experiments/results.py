@@ -176,26 +176,17 @@ def result_from_history(run: RunSpec, history: Mapping[str, Any], virtual: bool)
 def add_running_totals(points: Sequence[Mapping[str, Any]], epochs: Sequence[Mapping[str, Any]]) -> list[Point]:
     """The points with their numbers of updates and bytes so far, interpolated by samples between the ends of epochs."""
     ends = [0.0, *(float(entry["samples"]) for entry in epochs)]
-    extended = [dict(point) for point in points]
-    for name, count_in_epoch in (("updates", epoch_updates), ("bytes", epoch_bytes)):
-        totals = np.cumsum([0.0, *map(count_in_epoch, epochs)])
-        for point, total in zip(extended, np.interp([point["samples"] for point in points], ends, totals), strict=True):
-            point[name] = float(total)
+    totals = {
+        "updates": np.cumsum([0.0, *(entry["updates"] for entry in epochs)]),
+        "bytes": np.cumsum([0.0, *map(epoch_bytes, epochs)]),
+    }
     if any("evaluations" in entry for entry in epochs):
-        totals = np.array([0.0, *(entry.get("evaluations", 0.0) for entry in epochs)])
-        for point in extended:
-            point["evaluations"] = float(np.interp(point["samples"], ends, totals))
+        totals["evaluations"] = np.array([0.0, *(entry.get("evaluations", 0.0) for entry in epochs)])
+    extended = [dict(point) for point in points]
+    for name, at_ends in totals.items():
+        for point, total in zip(extended, np.interp([one["samples"] for one in points], ends, at_ends), strict=True):
+            point[name] = float(total)
     return extended
-
-
-def with_evaluations(result: RunResult) -> RunResult:
-    """The result with evaluations in all points: an optimizer without a closure takes one for each step."""
-    return replace(result, points=[{"evaluations": point.get("updates"), **point} for point in result.points])
-
-
-def epoch_updates(entry: Mapping[str, Any]) -> float:
-    """The number of updates in an epoch of the history."""
-    return float(entry["updates"])
 
 
 def epoch_bytes(entry: Mapping[str, Any]) -> float:
@@ -253,13 +244,17 @@ def bytes_sent(result: RunResult) -> int:
     return int(sum(entry["bytes_sent"] for entry in result.epochs))
 
 
-def with_sent_bytes_as_axis(result: RunResult) -> RunResult:
-    """The result for a plot: `bytes` in its points counts each byte once."""
-    counted = sum(map(epoch_bytes, result.epochs))
-    if not counted:
-        return result
-    share = bytes_sent(result) / counted
-    return replace(result, points=[{**point, "bytes": share * point["bytes"]} for point in result.points])
+def with_plot_axes(result: RunResult) -> RunResult:
+    """The result for a plot: `bytes` in its points counts each byte once, and all points have evaluations.
+
+    An optimizer without a closure takes one evaluation for each step.
+    """
+    points = [{"evaluations": point.get("updates"), **point} for point in result.points]
+    if counted := sum(map(epoch_bytes, result.epochs)):
+        share = bytes_sent(result) / counted
+        for point in points:
+            point["bytes"] *= share
+    return replace(result, points=points)
 
 
 class UpdateLog(Callback):

@@ -252,11 +252,9 @@ def _add_weights_and_test(
 
 def _take_runs(pending: deque[RunSpec]) -> Iterator[RunSpec]:
     """Take runs from `pending` until none is left; several threads may do so."""
-    while pending:
-        try:
+    with suppress(IndexError):
+        while True:
             yield pending.popleft()
-        except IndexError:
-            return
 
 
 class RunPool:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from nnlo.experiments.comparing import Setting, Spread, group_seeds, option_cell, swept_options
-from nnlo.experiments.results import RunResult, bytes_sent, epoch_bytes, epoch_updates, metric_value, node_ranges
+from nnlo.experiments.results import RunResult, bytes_sent, epoch_bytes, metric_value, node_ranges
 from nnlo.landscape.plots import columns_of
 from nnlo.storage.io.csv_rows import csv_row
 
@@ -60,7 +60,7 @@ def _fixed_cells(result: RunResult) -> list[Any]:
         result.outcome.partition(":")[0],
         result.workers,
         last_epoch,
-        int(sum(map(epoch_updates, result.epochs))),
+        int(sum(entry["updates"] for entry in result.epochs)),
         round(result.seconds, 3),
         int(sum(map(epoch_bytes, result.epochs))),
     ]

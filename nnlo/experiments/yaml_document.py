@@ -96,11 +96,11 @@ def parse_section(document: YamlDocument, key: str, settings: Any, section: type
         try:
             values[name] = convert_setting(section, name, value)
         except OptionsError as error:
-            document.fail(where, without_flags(key, error))
+            document.fail(where, f"{key}: {flags_as_keys(error)}")
     try:
         return section(**values)
     except OptionsError as error:
-        document.fail(place, without_flags(key, error))
+        document.fail(place, f"{key}: {flags_as_keys(error)}")
 
 
 def convert_setting(section: type[Options], name: str, value: Any) -> Any:
@@ -110,11 +110,6 @@ def convert_setting(section: type[Options], name: str, value: Any) -> Any:
         raise OptionsError(f"unknown setting '{name}': it has {', '.join(fields)}")
     hint = hints_of(section)[name]
     return validate_option(fields[name], hint, convert_option(name, value, hint))
-
-
-def without_flags(key: str, error: Exception) -> str:
-    """The message of an error in the settings under `key`, with their names as a file has them."""
-    return f"{key}: {flags_as_keys(error)}"
 
 
 def flags_as_keys(error: Exception) -> str:

@@ -135,6 +135,7 @@ class SearchConfig:
     """
 
     space: Space
+    _has_command = True  # whether a command line can repeat a trial
 
     def __init__(
         self,
@@ -460,7 +461,8 @@ class SearchConfig:
     def build_plan(self, space: Space, verbose: bool = True) -> SearchPlan:
         """Describe the search over `space`. Raises OptionsError."""
         has_journal = self.rank == 0 and self.folder is not None
-        files = None if self.folder is None else self._build_files(self.folder)
+        command = self.trial_command if self._has_command else None
+        files = None if self.folder is None else SearchFiles(self.folder, f"search of {self.source.name}", command)
         if files and has_journal and (start := self._options.get("weights")):
             files.check_start(Path(start), overwrites=self.output.overwrite and self._resumed_settings is None)
         search = self.search
@@ -619,9 +621,6 @@ class SearchConfig:
             given["val_data"] = None
             given["train_split"] = None if self.search.fold_by == "files" else Fold(0, self.search.n_fold)
         return TrialChecks(self.trial_options, _override_outputs(given), self._metric_names, self._may_measure_more)
-
-    def _build_files(self, folder: Path) -> SearchFiles:
-        return SearchFiles(folder, f"search of {self.source.name}", self.trial_command)
 
     def _stops_early(self, space: Space) -> bool:
         """Whether trials stop when they no longer improve, and so end with some of their worst epochs."""

@@ -229,7 +229,7 @@ class SearchPlan:
         if self.restore:
             start = f"goes on after {pluralize(len(search.ended), 'trial')}" if resumed else "begins anew"
             LOG.info("%s: %s", self.folder, start)
-        export = self.searcher.journal(self.folder, self.objective.mode == "min") if self.folder else None
+        export = self.searcher.journal(self.folder) if self.folder else None
         reporter = SearchReporter(search, self.files, self.verbose, export, self.keeps_weights)
         if self.trackers:
             client = TrackerClient(self.trackers, self.folder, resumes=resumed is not None)

@@ -180,17 +180,20 @@ class Search:
         candidates = [number for number in self._interrupted if not (suspect_is_running and self._is_suspect(number))]
         if not candidates:
             return None
-        self._interrupted.remove(candidates[0])
-        if not self.pruner.can_pause:
-            self._forget_epochs(candidates[0])
-        trial = self._store(replace(self.trials[candidates[0]], reason=None))
+        trial = self._take_up(candidates[0], begins_anew=not self.pruner.can_pause)
         segment = self.pruner.first_leg(trial.number, trial.epochs)
         return TrialAssignment(trial.number, trial.parameters, segment.until, trial.epochs)
 
-    def _forget_epochs(self, number: int) -> None:
-        """Drop the reports of a trial that begins again."""
-        self.trials[number] = replace(self.trials[number], metrics={}).with_values(()).with_epochs(())
-        self.curves.record_all(number, 1, [])
+    def _take_up(self, number: int, begins_anew: bool = False) -> Trial:
+        """Record that a paused, interrupted or pruned trial runs again. If it `begins_anew`, it loses its reports."""
+        self._paused.pop(number, None)
+        if number in self._interrupted:
+            self._interrupted.remove(number)
+        trial = self.trials[number]
+        if begins_anew:
+            trial = replace(trial, metrics={}).with_values(()).with_epochs(())
+            self.curves.record_all(number, 1, [])
+        return self._store(replace(trial, status=Status.RUNNING, reason=None))
 
     def _is_suspect(self, number: int) -> bool:
         return self.trials[number].deaths >= MAX_DEATHS
@@ -199,8 +202,7 @@ class Search:
         segment = self.pruner.next_leg(self._paused, self.curves, self._ended_set) if self._paused else None
         if segment is None:
             return None
-        del self._paused[segment.number]
-        trial = self._store(replace(self.trials[segment.number], status=Status.RUNNING, reason=None))
+        trial = self._take_up(segment.number)
         return TrialAssignment(trial.number, trial.parameters, segment.until, trial.epochs)
 
     def _start_new(self) -> TrialAssignment | None:
@@ -232,15 +234,10 @@ class Search:
         trial = self._find_finalist()
         if trial is None:
             return None
-        number = trial.number
-        self._finalists.add(number)
-        self._paused.pop(number, None)
-        if number in self._interrupted:
-            self._interrupted.remove(number)
-        if trial.status is Status.PRUNED or not self.pruner.can_pause:  # it has no checkpoint
-            self._forget_epochs(number)
-        trial = self._store(replace(self.trials[number], status=Status.RUNNING, reason=None))
-        return TrialAssignment(number, trial.parameters, self.pruner.epochs, trial.epochs)
+        self._finalists.add(trial.number)
+        lacks_checkpoint = trial.status is Status.PRUNED or not self.pruner.can_pause
+        trial = self._take_up(trial.number, begins_anew=lacks_checkpoint)
+        return TrialAssignment(trial.number, trial.parameters, self.pruner.epochs, trial.epochs)
 
     # Reports from blocks.
 

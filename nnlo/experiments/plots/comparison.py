@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from types import MappingProxyType
@@ -15,14 +15,7 @@ import numpy as np
 from nnlo.errors import OptionsError
 from nnlo.experiments.comparing import OPTION, Setting, Spread, format_options, group_seeds
 from nnlo.experiments.plots.lines import RunLine, assign_dashes, has_metric, is_logarithmic
-from nnlo.experiments.results import (
-    GRAPH_METRICS,
-    RunResult,
-    metric_value,
-    node_ranges,
-    with_evaluations,
-    with_sent_bytes_as_axis,
-)
+from nnlo.experiments.results import GRAPH_METRICS, RunResult, metric_value, node_ranges, with_plot_axes
 from nnlo.reporting.plots.overlay import LINE_STYLES
 from nnlo.reporting.plots.style import add_heading, measure_width, open_figure, wrap_label
 from nnlo.text.formatting import pluralize
@@ -94,7 +87,7 @@ def draw_metric(
     Complete runs without the metric are left out. Raises OptionsError if the given size or labels do not fit.
     """
     appearance = appearance or Appearance()
-    settings = group_seeds([with_sent_bytes_as_axis(with_evaluations(result)) for result in results])
+    settings = group_seeds([with_plot_axes(result) for result in results])
     shown = [  # the legend must also tell of a setting whose seeds are all lost
         setting
         for setting in settings
@@ -285,11 +278,12 @@ def group_runs(
         if _largest_size(finer) > 1:  # a panel for each run would compare nothing
             chosen.append(option)
             groups = finer
-    return [
-        _RunGroup(title, _label_runs(part, chosen))
-        for title, members in groups.items()
-        for part in _split_evenly(members, max_size)
-    ]
+    parts = []
+    for title, members in groups.items():
+        count = math.ceil(len(members) / max_size)  # as few parts as possible, of nearly equal size
+        ends = [len(members) * number // count for number in range(count + 1)]
+        parts += [(title, members[begin:end]) for begin, end in itertools.pairwise(ends)]
+    return [_RunGroup(title, _label_runs(part, chosen)) for title, part in parts]
 
 
 def _group_by_options(options: Mapping[str, Mapping[str, str]], chosen: Sequence[str]) -> dict[str, list[str]]:
@@ -311,13 +305,6 @@ def _group_by_options(options: Mapping[str, Mapping[str, str]], chosen: Sequence
 
 def _largest_size(groups: Mapping[str, Sequence[str]]) -> int:
     return max(map(len, groups.values()), default=0)
-
-
-def _split_evenly(names: Sequence[str], max_size: int) -> Iterable[Sequence[str]]:
-    """Split `names` into as few parts of at most `max_size` as possible, of nearly equal size."""
-    count = -(-len(names) // max_size)
-    ends = [len(names) * number // count for number in range(count + 1)] if count else []
-    return (names[begin:end] for begin, end in itertools.pairwise(ends))
 
 
 def _label_runs(names: Sequence[str], options: Sequence[str]) -> dict[str, str]:

@@ -29,10 +29,8 @@ def _draw_staleness(path: Path, title: str, results: Sequence[RunResult]) -> boo
     """Plot the staleness of updates in each setting in which some were stale; returns False if there is none."""
     histograms = [(setting.name, total_staleness_histogram(_all_epochs(setting))) for setting in group_seeds(results)]
     bars = [(name, dict(enumerate(counts))) for name, counts in histograms if len(counts) > 1]
-    if bars:
-        subtitle = "the share of all updates that were so many steps late; logarithmic"
-        _draw_shares(path, f"{title}: staleness", subtitle, bars, "steps late")
-    return bool(bars)
+    subtitle = "the share of all updates that were so many steps late; logarithmic"
+    return _draw_shares(path, f"{title}: staleness", subtitle, bars, "steps late")
 
 
 def _all_epochs(setting: Setting) -> list[Point]:
@@ -40,8 +38,10 @@ def _all_epochs(setting: Setting) -> list[Point]:
     return [entry for run in setting.runs for entry in run.epochs]
 
 
-def _draw_shares(path: Path, title: str, subtitle: str, bars: Sequence[tuple[str, Counts]], x_label: str) -> None:
-    """Plot counts as shares of their total, with a panel for each run; runs with equal counts share one."""
+def _draw_shares(path: Path, title: str, subtitle: str, bars: Sequence[tuple[str, Counts]], x_label: str) -> bool:
+    """Plot counts as shares of their total, in a panel for each run or for all with equal counts; False if none."""
+    if not bars:
+        return False
     names: dict[tuple[tuple[int, int], ...], list[str]] = {}
     for name, counts in bars:
         names.setdefault(tuple(counts.items()), []).append(name)
@@ -61,6 +61,7 @@ def _draw_shares(path: Path, title: str, subtitle: str, bars: Sequence[tuple[str
             panel.xaxis.get_major_locator().set_params(integer=True)
         for panel in panels[len(bars) :]:
             panel.set_axis_off()
+    return True
 
 
 def common_label(names: Sequence[str]) -> str:
@@ -76,19 +77,15 @@ def common_label(names: Sequence[str]) -> str:
 
 def _draw_levels(path: Path, title: str, results: Sequence[RunResult]) -> bool:
     """Plot the outcomes of votes in each setting that counted them; returns False if there is none."""
-    counted = [(setting.name, counts) for setting in group_seeds(results) if (counts := _level_counts(setting))]
-    if counted:
-        subtitle = "the share of all votes, over the whole run; logarithmic"
-        _draw_shares(path, f"{title}: levels voted", subtitle, counted, "level")
-    return bool(counted)
-
-
-def _level_counts(setting: Setting) -> Counts:
-    """How often each level was the outcome of a vote, over all runs of the setting."""
-    total: Counter[int] = Counter()
-    for entry in _all_epochs(setting):
-        total.update({int(level): count for level, count in (entry.get("usages") or {}).items()})
-    return dict(sorted(total.items()))
+    bars = []
+    for setting in group_seeds(results):
+        total: Counter[int] = Counter()
+        for entry in _all_epochs(setting):
+            total.update({int(level): count for level, count in (entry.get("usages") or {}).items()})
+        if total:
+            bars.append((setting.name, dict(sorted(total.items()))))
+    subtitle = "the share of all votes, over the whole run; logarithmic"
+    return _draw_shares(path, f"{title}: levels voted", subtitle, bars, "level")
 
 
 def draw_graph(path: Path, title: str, graph: nx.Graph, gap: float) -> None:

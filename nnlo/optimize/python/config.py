@@ -35,7 +35,7 @@ from nnlo.model.weight_files import (
 )
 from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.config import YIELDING_OPTIONS, SearchConfig
-from nnlo.optimize.files import SearchFiles, read_search_to_resume
+from nnlo.optimize.files import read_search_to_resume
 from nnlo.optimize.objective import UNNAMED, attach_modes
 from nnlo.optimize.pruners import PRUNERS
 from nnlo.optimize.searchers.optuna import GivenSampler
@@ -111,6 +111,8 @@ class PythonTrialOptions(TrialOptions):
 
 class PythonSearchConfig(SearchConfig):
     """The search that a call of `nnlo.search` describes, on one rank. Creating it may raise OptionsError."""
+
+    _has_command = False
 
     def __init__(
         self,
@@ -400,10 +402,6 @@ class PythonSearchConfig(SearchConfig):
     @property
     def folder(self) -> Path | None:
         return super().folder if self._options.keys() & {"output", "checkpoint"} else None
-
-    def _build_files(self, folder: Path) -> SearchFiles:
-        """No command can repeat a trial."""
-        return SearchFiles(folder, f"search of {self.source.name}")
 
     def _stored_options(self) -> dict[str, Any]:
         options = {name: _describe(self._options[name]) for name in super()._stored_options()}

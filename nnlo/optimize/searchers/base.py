@@ -170,11 +170,8 @@ class Searcher(ABC):
             point = self.space.sample(rng)
         return point
 
-    def journal(self, folder: Path, less_is_better: bool) -> Callable[[Trial], None] | None:
-        """A function that records each ended trial in `folder` for another program; None if there is none.
-
-        `less_is_better` is about the first objective.
-        """
+    def journal(self, folder: Path) -> Callable[[Trial], None] | None:
+        """A function that records each ended trial in `folder` for another program; None if there is none."""
         return None
 
     @abstractmethod

@@ -178,9 +178,9 @@ class OptunaSearcher(Searcher):
                 rounded[name] = dimension.from_unit(dimension.to_unit(value))
         return rounded
 
-    def journal(self, folder: Path, less_is_better: bool) -> Callable[[Trial], None]:
+    def journal(self, folder: Path) -> Callable[[Trial], None]:
         """Writes a journal for Optuna's dashboard."""
-        return OptunaJournal(folder / JOURNAL, self.space, "search", less_is_better, self.modes[1:]).write
+        return OptunaJournal(folder / JOURNAL, self.space, "search", self.modes).write
 
 
 def _create_study(optuna: Any, sampler: Any, objectives: int) -> Any:
@@ -363,19 +363,16 @@ class OptunaJournal:
     OptionsError if Optuna is not installed.
     """
 
-    def __init__(
-        self, path: Path, space: Space, study: str, less_is_better: bool, other_modes: Sequence[str] = ()
-    ) -> None:
+    def __init__(self, path: Path, space: Space, study: str, modes: Sequence[str]) -> None:
         self._optuna = _import_optional("optuna")
         self._optuna.logging.set_verbosity(self._optuna.logging.WARNING)
         self._distributions = {one.name: _optuna_distribution(self._optuna, one) for one in space.dimensions}
         path.unlink(missing_ok=True)
-        minimizes = [less_is_better, *(mode == "min" for mode in other_modes)]
         storages = self._optuna.storages
         self._study = self._optuna.create_study(
             storage=storages.JournalStorage(storages.journal.JournalFileBackend(str(path))),
             study_name=study,
-            directions=["minimize" if less else "maximize" for less in minimizes],
+            directions=["minimize" if mode == "min" else "maximize" for mode in modes],
         )
 
     def write(self, trial: Trial) -> None:

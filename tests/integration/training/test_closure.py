@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from nnlo.comm.costs import Fault, FaultInjected, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
-from nnlo.experiments.results import RunResult, add_running_totals, with_evaluations
+from nnlo.experiments.results import RunResult, add_running_totals, with_plot_axes
 from nnlo.roles.compute import repeating_engine
 from tests.support.closures import WOLFE, Sam, Shards, X, Y, assert_same, fit, plain_loop
 from tests.support.driving import write_h5
@@ -107,7 +107,7 @@ def test_results_of_experiments_count_evaluations_or_else_steps() -> None:
     def last_point(optimizer: Any) -> Any:
         epochs = fit(optimizer=optimizer)[1]["epochs"]
         points = add_running_totals([{"samples": 1200}], epochs)
-        return with_evaluations(RunResult("run", {}, "done", 0.0, 1, points, epochs)).last
+        return with_plot_axes(RunResult("run", {}, "done", 0.0, 1, points, epochs)).last
 
     assert last_point(WOLFE)["evaluations"] == len(plain_loop()[1])
     assert last_point("adam")["evaluations"] == 2

@@ -15,7 +15,7 @@ from nnlo.experiments.comparing import Setting, choose_runs, group_seeds
 from nnlo.experiments.plots.comparison import draw_metric
 from nnlo.experiments.plots.lines import RunLine
 from nnlo.experiments.plots.selection import PlotResultsOptions
-from nnlo.experiments.results import bytes_sent, read_result, with_sent_bytes_as_axis
+from nnlo.experiments.results import bytes_sent, read_result, with_plot_axes
 from nnlo.experiments.summary import format_csv, format_means_csv, format_table
 from nnlo.logs import LOG
 from nnlo.tensors.flat import HEADER_BYTES
@@ -168,7 +168,7 @@ def test_each_byte_counts_once_in_all_modes(tmp_path, monkeypatch, capsys):
         assert 1 <= sent[name] / (4 * 4 * 2 * vector) < 1.08
     for name, total in sent.items():
         stored = read_result(folder / "runs" / f"{name}.json")
-        assert with_sent_bytes_as_axis(stored).last["bytes"] == pytest.approx(total)
+        assert with_plot_axes(stored).last["bytes"] == pytest.approx(total)
         released = [{key: value for key, value in entry.items() if key != "bytes_sent"} for entry in stored.epochs]
         assert bytes_sent(replace(stored, epochs=released)) == total
 

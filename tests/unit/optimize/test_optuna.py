@@ -237,7 +237,7 @@ def test_the_journal_holds_all_trials_that_ended(tmp_path: Path, less_is_better:
         Trial(2, MIXED.sample(rng), Status.FAILED, reason="ran out of memory"),
         Trial(1, MIXED.sample(rng), Status.PRUNED, figure=0.25, figures=(0.25,), reason="below the median"),
     ]
-    journal = OptunaJournal(path, MIXED, "mnist", less_is_better)
+    journal = OptunaJournal(path, MIXED, "mnist", ["min" if less_is_better else "max"])
     for trial in trials:
         journal.write(trial)
     assert all(json.loads(line) for line in path.read_text().splitlines())
@@ -284,7 +284,7 @@ def test_cmaes_refuses_two_objectives() -> None:
 def test_the_journal_has_all_objectives(tmp_path: Path) -> None:
     searcher = OptunaSearcher(SQUARE, 0, 5)
     searcher.modes = ("max", "min")
-    write = searcher.journal(tmp_path, False)
+    write = searcher.journal(tmp_path)
     for number, status in enumerate([Status.DONE, Status.PRUNED, Status.FAILED]):
         write(Trial(number, {"x": 0.0, "y": 1.0}, status, figure=0.5, figures=(0.5,), other_values=(number,)))
     package = importlib.import_module("optuna")
