@@ -146,8 +146,8 @@ class SearchFiles:
 
     def _list_earlier(self) -> list[Path]:
         """What `set_aside` has renamed, in this job or another."""
-        paths = map(earlier_path, [*self._list_results(), self.folder / FUNCTION_FILES])
-        return [*filter(os.path.exists, paths), *self._front_weights.list_earlier()]
+        paths = [*self._list_results(), self.folder / FUNCTION_FILES, *self._front_weights.list_files()]
+        return list(filter(os.path.exists, map(earlier_path, paths)))
 
     def _delete_earlier(self) -> None:
         for path in self._list_earlier():

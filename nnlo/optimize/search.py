@@ -25,7 +25,7 @@ from nnlo.optimize.objective import SECONDS, FigureOfMerit, Values
 from nnlo.optimize.pareto import pareto_front
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome
 from nnlo.optimize.pruners import Pruner
-from nnlo.optimize.pruners.base import UNKNOWN_EPOCHS, CostCurves
+from nnlo.optimize.pruners.base import UNKNOWN_EPOCHS, Curves
 from nnlo.optimize.results import costs_of, find_front, has_result
 from nnlo.optimize.searchers import Candidate, Observation, Searcher
 from nnlo.optimize.trial import TIMED_OUT, BusyInterval, Metrics, Parameters, Status, Trial
@@ -99,7 +99,7 @@ class Search:
         self.clock = clock
         self._journal = record
         self.trials: dict[int, Trial] = {}
-        self.curves = CostCurves(len(figure.all))
+        self.curves = Curves(len(figure.all))
         self.last_metrics: dict[int, Metrics] = {}
         self.ended: list[int] = []
         self.stretches: list[BusyInterval] = []

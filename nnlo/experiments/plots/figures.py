@@ -39,7 +39,7 @@ def _all_epochs(setting: Setting) -> list[Point]:
 
 
 def _draw_shares(path: Path, title: str, subtitle: str, bars: Sequence[tuple[str, Counts]], x_label: str) -> bool:
-    """Plot counts as shares of their total, in a panel for each run or for all with equal counts; False if none."""
+    """Plot counts as shares of their total, with a panel for each distinct set of counts; False if there is none."""
     if not bars:
         return False
     names: dict[tuple[tuple[int, int], ...], list[str]] = {}

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.pruners.base import CostCurves, Curves, Pruner, TrainingSegment
+from nnlo.optimize.pruners.base import Curves, Pruner, TrainingSegment
 from nnlo.options import Options, option
 
 
@@ -42,7 +42,6 @@ class AshaPruner(Pruner[AshaOptions]):
         return self.rungs
 
     def next_leg(self, resting: Mapping[int, int], curves: Curves, ended: Collection[int]) -> TrainingSegment | None:
-        curves = CostCurves.of(curves)
         for rung, until in reversed(list(pairwise(self.rungs))):
             for number in curves.best_share(rung, self.settings.reduction):
                 if resting.get(number) == rung:

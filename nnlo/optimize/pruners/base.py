@@ -20,10 +20,6 @@ S = TypeVar("S", bound=Options)
 #: The `epochs` of a pruner whose trials decide for themselves when they end.
 UNKNOWN_EPOCHS = sys.maxsize
 
-#: The costs of each trial, by number, after each of its epochs: less is better, NaN is worst.
-Curves = Mapping[int, Sequence[float]]
-
-
 #: Reduces the costs of a trial's first epochs to the one number by which it is ranked.
 Score = Callable[[Sequence[float]], float]
 
@@ -44,10 +40,10 @@ class RankedTrial(NamedTuple):
         return cls(True, math.inf, number) if math.isnan(score) else cls(False, score, number)
 
 
-class CostCurves(dict[int, list[float]]):
-    """The curves of one search, with the caches that spare a pruner a pass over all trials for each decision.
+class Curves(dict[int, list[float]]):
+    """The costs of each trial in the first objective, by number, after each epoch: less is better, NaN is worst.
 
-    Its items are the costs in the first objective. Change them only through `record_all`, which keeps the caches valid.
+    Change them only through `record_all`, which keeps valid the caches that spare each decision a pass over all trials.
 
     Attributes:
         settled: Ranges of trial numbers from which the pruner has found that it will never promote again.
@@ -56,19 +52,10 @@ class CostCurves(dict[int, list[float]]):
 
     def __init__(self, objectives: int = 1) -> None:
         super().__init__()
-        self.others = [CostCurves() for _ in range(objectives - 1)]
+        self.others = [Curves() for _ in range(objectives - 1)]
         self._orders: dict[int, list[int]] = {}  # by epoch
         self.settled: set[range] = set()
         self._rankings: dict[tuple[Score, int], list[RankedTrial]] = {}
-
-    @classmethod
-    def of(cls, curves: Curves) -> CostCurves:
-        """Return `curves` itself if it is of this class, otherwise a copy with empty caches."""
-        if isinstance(curves, CostCurves):
-            return curves
-        copy = cls()
-        copy.update((number, list(curve)) for number, curve in curves.items())
-        return copy
 
     def record_all(self, number: int, epoch: int, by_epoch: Sequence[Sequence[float]]) -> None:
         """Replace the costs of a trial in all objectives from `epoch` on, counted from 1."""

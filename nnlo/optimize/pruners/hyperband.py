@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from itertools import cycle, pairwise
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.pruners.base import CostCurves, Curves, Pruner, TrainingSegment
+from nnlo.optimize.pruners.base import Curves, Pruner, TrainingSegment
 from nnlo.options import Options, option
 
 
@@ -34,7 +34,6 @@ class Bracket:
 
         A trial that ended before a rung, or whose cost there is NaN, is never selected. Ties go by trial number.
         """
-        curves = CostCurves.of(curves)
         selections = []
         survivors: Collection[int] = self.numbers
         for step, rung in enumerate(self.rungs[:-1], 1):
@@ -79,7 +78,6 @@ class HyperbandPruner(Pruner[HyperbandOptions]):
         return next((bracket.rungs for bracket in self.brackets if number in bracket.numbers), (self.epochs,))
 
     def next_leg(self, resting: Mapping[int, int], curves: Curves, ended: Collection[int]) -> TrainingSegment | None:
-        curves = CostCurves.of(curves)
         last_paused = max(resting, default=-1)
         for bracket in self.brackets:
             if bracket.numbers.start > last_paused:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from statistics import fmean, median
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.pruners.base import CostCurves, Curves, Pruner, RankedTrial, count_ahead
+from nnlo.optimize.pruners.base import Curves, Pruner, RankedTrial, count_ahead
 from nnlo.options import Options, option
 
 
@@ -39,7 +39,6 @@ class MedianPruner(Pruner[MedianOptions]):
         epoch = len(curves[number])
         if not self.settings.grace <= epoch < self.epochs:
             return None
-        curves = CostCurves.of(curves)
         others = len(curves.ranking(_mean_cost, epoch)) - 1
         if others >= self.settings.min_trials and _is_behind_median(number, epoch, curves):
             why = f"its best is worse than the median of the means of {others} others"
@@ -47,7 +46,7 @@ class MedianPruner(Pruner[MedianOptions]):
         return None
 
 
-def _is_behind_median(number: int, epoch: int, curves: CostCurves) -> bool:
+def _is_behind_median(number: int, epoch: int, curves: Curves) -> bool:
     best = curves.scores(number, epoch, _best_cost)
     ranking = curves.ranking(_mean_cost, epoch)
     others = len(ranking) - 1

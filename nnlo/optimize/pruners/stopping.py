@@ -13,7 +13,7 @@ from collections.abc import Iterable
 
 from nnlo.errors import OptionsError
 from nnlo.optimize.pruners.asha import AshaOptions, AshaPruner
-from nnlo.optimize.pruners.base import UNKNOWN_EPOCHS, CostCurves, Curves, Pruner, count_ahead
+from nnlo.optimize.pruners.base import UNKNOWN_EPOCHS, Curves, Pruner, count_ahead
 from nnlo.optimize.pruners.hyperband import HyperbandOptions, HyperbandPruner
 
 _BEHIND = "it is not among the best of its rung"
@@ -58,7 +58,6 @@ class StoppingHyperbandPruner(Pruner[HyperbandOptions]):
 
 def _is_behind(number: int, rivals: Iterable[int], curves: Curves, reduction: int) -> bool:
     """Whether a trial is at NaN, or 1/`reduction` of the `rivals`, which include it, are on better fronts."""
-    curves = CostCurves.of(curves)
     rung = len(curves[number])
     own = curves.scores(number, rung)
     costs = [curves.scores(rival, rung) for rival in curves.reached(rung, rivals)]

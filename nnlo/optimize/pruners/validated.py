@@ -9,7 +9,7 @@ from typing import Any
 
 from nnlo.errors import OptionsError
 from nnlo.optimize.pruners.asha import AshaOptions
-from nnlo.optimize.pruners.base import CostCurves, Curves, Pruner, TrainingSegment
+from nnlo.optimize.pruners.base import Curves, Pruner, TrainingSegment
 from nnlo.optimize.pruners.median import MedianOptions
 
 
@@ -52,10 +52,10 @@ class ValidatedEpochsPruner(Pruner[Any]):
         """Return a segment of the inner pruner, which counts validations, with its end in epochs."""
         return replace(segment, until=self._validated[segment.until - 1])
 
-    def _select_validated(self, curves: Curves) -> CostCurves:
+    def _select_validated(self, curves: Curves) -> Curves:
         """Return the curves of all objectives with only the costs of the validated epochs."""
-        selected = CostCurves()
+        selected = Curves()
         for number, curve in curves.items():
             selected[number] = [curve[epoch - 1] for epoch in self._validated if epoch <= len(curve)]
-        selected.others = [self._select_validated(other) for other in CostCurves.of(curves).others]
+        selected.others = [self._select_validated(other) for other in curves.others]
         return selected

@@ -13,7 +13,7 @@ from nnlo.io_errors import read_file
 from nnlo.model.weight_files import read_weights_file
 from nnlo.optimize.protocol import PackedWeights, write_packed_weights
 from nnlo.optimize.trial import Trial
-from nnlo.storage.io.atomic import TEMPORARY_PREFIX, atomic_write, earlier_path, remove_if_possible
+from nnlo.storage.io.atomic import TEMPORARY_PREFIX, atomic_write, remove_if_possible
 from nnlo.storage.io.weights import WeightFiles
 from nnlo.tensors.pt_files import choose_readable
 from nnlo.text.redaction import equal_but_for_secrets
@@ -86,10 +86,6 @@ class FrontWeights:
     def list_files(self) -> list[Path]:
         """The paths that the weights of these trials may have."""
         return [path for stem in self._list_stems() for path in StoredWeights(self.folder / stem).paths]
-
-    def list_earlier(self) -> list[Path]:
-        """The files that are set aside from an earlier search."""
-        return [path for path in map(earlier_path, self.list_files()) if path.exists()]
 
     def keep_only(self, trials: Iterable[Trial]) -> None:
         """Remove the weights of all other trials, and the files that a killed job was writing."""

@@ -18,7 +18,7 @@ from nnlo.optimize.journal import read_trial_journal
 from nnlo.optimize.objective import FigureOfMerit, choose_objectives
 from nnlo.optimize.plots import View
 from nnlo.optimize.pruners import pruner_of
-from nnlo.optimize.pruners.base import CostCurves
+from nnlo.optimize.pruners.base import Curves
 from nnlo.optimize.python.config import search_options
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space_file import as_space
@@ -146,7 +146,7 @@ RUNG = [(0, 6), (1, 7), (2, 8), (4, 4), (3, 3), (5, 5), (8, 9), (9, 0), (math.na
 @pytest.mark.parametrize("name", ["asha:reduction=3", "hyperband"])
 def test_the_front_of_a_rung_is_promoted(name):
     pruner = pruner_of(name, 9, 9)
-    curves = CostCurves(2)
+    curves = Curves(2)
     for number, costs in enumerate(RUNG):
         curves.record_all(number, 1, [costs])
         pruner.next_leg({}, curves, ())
@@ -158,7 +158,7 @@ def test_the_front_of_a_rung_is_promoted(name):
 )
 def test_trials_on_late_fronts_are_stopped(name, kept):
     pruner = pruner_of(name, 9, 9, can_pause=False)
-    curves = CostCurves(2)
+    curves = Curves(2)
     for number, costs in enumerate(RUNG):
         curves.record_all(number, 1, [costs])
     assert [number for number in curves if not pruner.stops(number, curves)] == kept

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import fmean, median
 from typing import Any
@@ -15,10 +15,17 @@ from hypothesis import strategies as st
 
 from nnlo.errors import OptionsError
 from nnlo.optimize.pruners import PRUNERS, Pruner, TrainingSegment, pruner_of
-from nnlo.optimize.pruners.base import CostCurves
+from nnlo.optimize.pruners.base import Curves
 from nnlo.optimize.pruners.validated import ValidatedEpochsPruner
 
 NAN = math.nan
+
+
+def uncached(curves: Mapping[int, Sequence[float]]) -> Curves:
+    """A copy of the curves, with empty caches."""
+    copy = Curves()
+    copy.update((number, list(curve)) for number, curve in curves.items())
+    return copy
 
 
 @dataclass
@@ -38,7 +45,7 @@ class Search:
     legs: list[TrainingSegment] = field(default_factory=list)
 
     def next(self) -> TrainingSegment | None:
-        segment = self.pruner.next_leg(self.resting, self.curves, self.ended)
+        segment = self.pruner.next_leg(self.resting, uncached(self.curves), self.ended)
         if segment is not None:
             assert self.resting.pop(segment.number) < segment.until <= self.pruner.epochs
         elif len(self.curves) < self.pruner.trials:
@@ -55,7 +62,7 @@ class Search:
             self.ended.add(segment.number)
             return False
         curve.append(self.loss(segment.number, len(curve) + 1))
-        if self.pruner.stops(segment.number, self.curves):
+        if self.pruner.stops(segment.number, uncached(self.curves)):
             self.stopped.add(segment.number)
         elif len(curve) < segment.until:
             return True
@@ -134,19 +141,19 @@ def test_median_stops_by_its_definition(
     worse = bool(means) and min(map(known, own)) > median(means)
     wanted = worse and len(means) >= least and grace <= epoch < 8
     pruner = pruner_of(f"median:grace={grace},min_trials={least}", 8, 21)
-    assert (pruner.stops(3, {**curves, 3: own}) is not None) == wanted
+    assert (pruner.stops(3, uncached({**curves, 3: own})) is not None) == wanted
 
 
 def test_median_looks_at_running_means_and_the_best_so_far() -> None:
     others = {1: [4.0, 2.0], 2: [6.0, 0.0, 9.0], 3: [1.0, 1.0]}  # means 3, 3, 1 after two epochs
     pruner = pruner_of("median", 9, 9)
-    assert pruner.stops(0, {0: [3.0, 8.0], **others}) is None
-    assert pruner.stops(0, {0: [3.1, 8.0], **others}) == (
+    assert pruner.stops(0, uncached({0: [3.0, 8.0], **others})) is None
+    assert pruner.stops(0, uncached({0: [3.1, 8.0], **others})) == (
         "after epoch 2 its best is worse than the median of the means of 3 others"
     )
-    assert pruner.stops(0, {0: [NAN, NAN], **others}) is not None
-    assert pruner.stops(0, {0: [9.0, 9.0, 9.0], **others}) is None  # one other alone has got so far
-    assert pruner_of("median", 2, 9).stops(0, {0: [9.0, 9.0], **others}) is None  # it has come to its end
+    assert pruner.stops(0, uncached({0: [NAN, NAN], **others})) is not None
+    assert pruner.stops(0, uncached({0: [9.0, 9.0, 9.0], **others})) is None  # one other alone has got so far
+    assert pruner_of("median", 2, 9).stops(0, uncached({0: [9.0, 9.0], **others})) is None  # it has come to its end
 
 
 @pytest.mark.parametrize(("order", "sizes"), [(1, [27, 9, 3, 1]), (-1, [27, 25, 23, 21])])
@@ -175,7 +182,7 @@ def test_rungs(text: str, epochs: int, rungs: list[int]) -> None:
     pruner = pruner_of(text, epochs, 3**8)
     reached = [pruner.first_leg(0).until]
     while reached[-1] < epochs:
-        segment = pruner.next_leg({0: reached[-1]}, dict.fromkeys(range(3**8), [0.0] * reached[-1]), ())
+        segment = pruner.next_leg({0: reached[-1]}, uncached(dict.fromkeys(range(3**8), [0.0] * reached[-1])), ())
         assert segment is not None and segment.number == 0
         reached.append(segment.until)
     assert reached == rungs
@@ -188,11 +195,11 @@ def test_rungs(text: str, epochs: int, rungs: list[int]) -> None:
 def test_asha_looks_from_the_highest_rung_down_and_takes_the_first_of_equals() -> None:
     pruner = pruner_of("asha:reduction=2", 8, 99)
     curves = {0: [1.0, 5.0], 1: [1.0, 4.0], 2: [0.0], 3: [0.0], 4: [7.0], 5: [7.0]}
-    assert pruner.next_leg({0: 2, 1: 2, 2: 1, 3: 1, 4: 1, 5: 1}, curves, ()) == TrainingSegment(1, 4)
-    assert pruner.next_leg({0: 2, 2: 1, 3: 1, 4: 1, 5: 1}, curves, ()) == TrainingSegment(2, 2)
-    assert pruner.next_leg({0: 2, 3: 1, 4: 1, 5: 1}, curves, {2}) == TrainingSegment(3, 2)
-    assert pruner.next_leg({0: 2, 4: 1, 5: 1}, curves, {2, 3}) is None  # the best three of six were promoted
-    assert pruner.next_leg({0: 1, 1: 1}, {0: [NAN], 1: [NAN]}, ()) is None
+    assert pruner.next_leg({0: 2, 1: 2, 2: 1, 3: 1, 4: 1, 5: 1}, uncached(curves), ()) == TrainingSegment(1, 4)
+    assert pruner.next_leg({0: 2, 2: 1, 3: 1, 4: 1, 5: 1}, uncached(curves), ()) == TrainingSegment(2, 2)
+    assert pruner.next_leg({0: 2, 3: 1, 4: 1, 5: 1}, uncached(curves), {2}) == TrainingSegment(3, 2)
+    assert pruner.next_leg({0: 2, 4: 1, 5: 1}, uncached(curves), {2, 3}) is None  # the best three of six were promoted
+    assert pruner.next_leg({0: 1, 1: 1}, uncached({0: [NAN], 1: [NAN]}), ()) is None
 
 
 def test_the_brackets_of_hyperband() -> None:
@@ -221,14 +228,14 @@ def test_hyperband_waits_until_all_trials_of_a_rung_are_in() -> None:
     pruner = pruner_of("hyperband", 9, 9 + 5 + 3)
     curves = {number: [float(number)] for number in range(8)}
     resting = dict.fromkeys(range(8), 1)
-    assert pruner.next_leg(resting, curves, ()) is None
-    assert pruner.next_leg(resting, {**curves, 8: []}, ()) is None
-    assert pruner.next_leg(resting, {**curves, 8: []}, {8}) == TrainingSegment(0, 3)
-    assert pruner.next_leg({**resting, 8: 1}, {**curves, 8: [-1.0]}, ()) == TrainingSegment(8, 3)
+    assert pruner.next_leg(resting, uncached(curves), ()) is None
+    assert pruner.next_leg(resting, uncached({**curves, 8: []}), ()) is None
+    assert pruner.next_leg(resting, uncached({**curves, 8: []}), {8}) == TrainingSegment(0, 3)
+    assert pruner.next_leg({**resting, 8: 1}, uncached({**curves, 8: [-1.0]}), ()) == TrainingSegment(8, 3)
     going = {**curves, 0: [0.0, 0.0, 4.0], 1: [1.0, 1.0, 3.0], 2: [2.0]}
     rest = dict.fromkeys(range(3, 8), 1)
-    assert pruner.next_leg(rest | {0: 3, 1: 3}, going, {8}) is None
-    assert pruner.next_leg(rest | {0: 3, 1: 3}, going, {2, 8}) == TrainingSegment(1, 9)
+    assert pruner.next_leg(rest | {0: 3, 1: 3}, uncached(going), {8}) is None
+    assert pruner.next_leg(rest | {0: 3, 1: 3}, uncached(going), {2, 8}) == TrainingSegment(1, 9)
 
 
 def test_trials_that_fail_are_the_worst_of_their_rung() -> None:
@@ -271,7 +278,7 @@ def test_many_blocks_and_trials_that_fail(text: str, trials: int) -> None:
     search.run(64)
     assert sorted(search.curves) == list(range(trials)) == sorted({*search.resting, *search.ended})
     assert max(map(len, search.curves.values())) == 81
-    assert search.pruner.next_leg(search.resting, search.curves, search.ended) is None
+    assert search.pruner.next_leg(search.resting, uncached(search.curves), search.ended) is None
     {"asha": check_asha, "hyperband": check_hyperband}.get(text.partition(":")[0], check_whole)(search)
 
 
@@ -339,7 +346,7 @@ def test_cached_rankings_give_the_same_decisions_as_fresh_ones(text):
     """Costs have ties and NaN, trials fail or are trained again from the start, and blocks end in any order."""
     pruner = pruner_of(text, 9, 80)
     rng = random.Random(5)
-    cached = CostCurves()
+    cached = Curves()
     paused = {}
     ended = set()
     running = []
@@ -347,7 +354,7 @@ def test_cached_rankings_give_the_same_decisions_as_fresh_ones(text):
     while True:
         while len(running) < 4:
             segment = pruner.next_leg(paused, cached, ended)
-            assert segment == pruner.next_leg(paused, dict(cached), ended)
+            assert segment == pruner.next_leg(paused, uncached(cached), ended)
             if segment is not None:
                 del paused[segment.number]
                 decisions += 1
@@ -365,7 +372,7 @@ def test_cached_rankings_give_the_same_decisions_as_fresh_ones(text):
         costs = [rng.choice([NAN, *range(12)]) for _ in range(first, len(cached[number]) + 2)]
         cached.record(number, first, costs)
         reason = pruner.stops(number, cached)
-        assert reason == pruner.stops(number, dict(cached))
+        assert reason == pruner.stops(number, uncached(cached))
         decisions += reason is not None
         if reason or len(cached[number]) == pruner.epochs or rng.random() < 0.03:
             ended.add(number)
@@ -383,7 +390,7 @@ def test_a_ranking_scores_each_trial_once():
         scored.append(costs)
         return costs[-1]
 
-    curves = CostCurves()
+    curves = Curves()
     for number in range(200):
         curves.record(number, 1, [-number])
         assert curves.ranking(score, 1)[0].number == number
@@ -400,4 +407,4 @@ def test_a_ranking_scores_each_trial_once():
 )
 def test_a_stop_names_the_epoch_and_not_the_number_of_validations(text, why):
     pruner = ValidatedEpochsPruner(pruner_of(text, 12, 4, can_pause=False), validation_freq=3)
-    assert pruner.stops(1, {0: [1.0] * 6, 1: [2.0] * 6}) == f"after epoch 6 {why}"
+    assert pruner.stops(1, uncached({0: [1.0] * 6, 1: [2.0] * 6})) == f"after epoch 6 {why}"
