@@ -244,7 +244,7 @@ def test_files_are_there_at_any_time(tmp_path: Path) -> None:
 def test_another_program_receives_each_trial_that_has_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Those of a search that goes on too, and those that rested and were not worth going on with."""
     told: list[tuple[int, Status]] = []
-    noted = lambda self, folder, less: lambda trial: told.append((trial.number, trial.status))  # noqa: E731
+    noted = lambda self, folder: lambda trial: told.append((trial.number, trial.status))  # noqa: E731
     monkeypatch.setattr(SEARCHERS["random"], "journal", noted)
     search, watcher = plan(tmp_path, pruner="asha:reduction=2").create_search(lambda: 0.0)
     for figure in (0.5, None):
