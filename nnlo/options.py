@@ -112,7 +112,7 @@ def default_of(field: dataclasses.Field[Any]) -> Any:
 
 
 #: The declared type of each field of a class; evaluating them for each instance would take most of its time.
-hints_of: Callable[[type[Options]], dict[str, Any]] = cache(typing.get_type_hints)
+hints_of: Callable[[Any], dict[str, Any]] = cache(typing.get_type_hints)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -50,16 +50,11 @@ def check_locks(data: Path) -> Verdict:
 
 def _lock_holder(name: str) -> str:
     """The process that holds an exclusive lock on the file; empty if none does, or the file cannot be opened."""
-    try:
-        descriptor = os.open(name, os.O_RDONLY)
-    except OSError:
-        return ""
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except OSError as error:
-        return _find_lock_holder(os.fstat(descriptor)) if error.errno in LOCKED_ERRNOS else ""
-    finally:
-        os.close(descriptor)
+    with suppress(OSError), open(name, "rb") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except OSError as error:
+            return _find_lock_holder(os.fstat(file.fileno())) if error.errno in LOCKED_ERRNOS else ""
     return ""
 
 
@@ -81,8 +76,7 @@ def _try_locking(folder: Path) -> str:
         with tempfile.NamedTemporaryFile(dir=folder, suffix=".h5") as file:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             fcntl.flock(file, fcntl.LOCK_UN)
-            with h5py.File(file.name, "w", locking=True):
-                pass
+            h5py.File(file.name, "w", locking=True).close()
     except PermissionError:
         return ""
     except OSError as error:

@@ -38,13 +38,8 @@ class WorkerReader:
         if "loop" not in computing:
             return saved
         computing.setdefault("local", {})
-        defaults: Tree = {
-            "values": {},
-            "recent_logs": {},
-            "epoch_passes": {},
-            "epoch_random": None,
-            "script_random": None,
-        }
+        defaults: Tree = {"values": {}, "recent_logs": {}, "epoch_passes": {}}
+        defaults |= {"epoch_random": None, "script_random": None}
         loop = computing["loop"] = defaults | computing["loop"]
         if "position" not in loop:  # before version 0.2.0
             # At an epoch's end, the loop has the random state from before the next epoch's first lines.

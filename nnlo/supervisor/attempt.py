@@ -69,8 +69,7 @@ class Attempt:
         self._host_beats: dict[str, bytes] = {}
         self._hosts_heard: dict[str, float] = {}
         self._earlier_steps = slurm.list_steps() if slurm.is_in_allocation() else None
-        self._steps_checked = running_time()
-        self._last_without_wait = running_time()
+        self._steps_checked = self._last_without_wait = running_time()
         with suppress(OSError):  # the job reports a full disk
             (folder / HEARTBEATS_FOLDER / job).mkdir(parents=True)
         environment = {"SLURM_KILL_BAD_EXIT": "1", **os.environ, **dict.fromkeys(ATTEMPT_VARIABLES, self._mark)}
@@ -89,10 +88,9 @@ class Attempt:
 
     def wait(self, seconds: float) -> int | None:
         """Wait for the launcher to end; returns its exit code, or None after `seconds`."""
-        try:
-            return self._launcher.wait(seconds)
-        except subprocess.TimeoutExpired:
-            return None
+        with suppress(subprocess.TimeoutExpired):
+            self._launcher.wait(seconds)
+        return self._launcher.returncode
 
     def read_status(self) -> dict[str, Any]:
         """The job's status; empty if the file is another job's."""
@@ -122,8 +120,7 @@ class Attempt:
         if running_time() - max(self._heard, self._suspension_checked) > min(timeout, _SUSPENSION_CHECK_SECONDS):
             self._suspension_checked = running_time()
             if self._is_stopped() or slurm.is_suspended():
-                self._heard = running_time()
-                self._advanced = running_time()
+                self._heard = self._advanced = running_time()
         return running_time() - self._heard <= timeout
 
     def has_stalled(self, stall_timeout: float) -> bool:
