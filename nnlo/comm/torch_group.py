@@ -14,6 +14,7 @@ import os
 import socket
 import sys
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent import futures
@@ -43,6 +44,9 @@ RENDEZVOUS_TIMEOUT = timedelta(seconds=60)
 NOTICE_SECONDS = 60.0
 #: Once a rank has failed to join, the others have so many seconds to fail too, so that the job can go on.
 GRACE_SECONDS = 10.0
+#: A pause before a group is destroyed, in which gloo's threads take the GIL to free their last tensors. If they do that
+#: later, they deadlock with the destructor of torch 2.6, which keeps the GIL, or abort a Python that is exiting.
+FREEING_SECONDS = 0.1
 #: Seconds between two exchanges of how far the ranks have come in joining.
 _POLL_SECONDS = 0.2
 #: How long a rank may wait for another in training: without limit, since MPI ends the job if a rank fails.
@@ -122,6 +126,7 @@ class TorchGroup:
         self._has_to_close = False
         if self._unasked:
             self._unasked.close()
+        time.sleep(FREEING_SECONDS)
         self._own = None  # its threads live as long as the object
         dist.destroy_process_group()
 

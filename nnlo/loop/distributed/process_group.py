@@ -21,6 +21,7 @@ from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.torch_group import (
     COLLECTIVE_TIMEOUT,
+    FREEING_SECONDS,
     count_group_ranks,
     create_torch_group,
     default_backend,
@@ -29,8 +30,6 @@ from nnlo.comm.torch_group import (
 )
 from nnlo.errors import OptionsError
 
-#: Time for gloo's threads to free their last tensors. If they do that while Python exits, the process aborts.
-_EXIT_SECONDS = 0.1
 #: The peer ids of the workers in the group that nnlo has started; empty if it has started none.
 _started_for: list[int] = []
 _environment = ExitStack()
@@ -134,6 +133,7 @@ def _set_variables(hosts: list[str], rank: int, device: torch.device) -> None:
 def end_process_group() -> None:
     """Destroy the process group that nnlo has started, if any, and unset its environment variables."""
     if _started_for and count_group_ranks():
+        time.sleep(FREEING_SECONDS)
         dist.destroy_process_group()
     _started_for.clear()
     _environment.close()
@@ -144,4 +144,3 @@ def _end_at_exit(process: int = os.getpid()) -> None:
     has_failed = hasattr(sys, "last_value")  # so that collectives may never end
     if _started_for and os.getpid() == process and not has_failed:
         end_process_group()
-        time.sleep(_EXIT_SECONDS)
