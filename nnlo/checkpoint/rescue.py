@@ -78,7 +78,7 @@ class RescueFolder:
             names = CheckpointStore(folder).list_names()
         for name in reversed(names):
             with suppress(DataError):
-                mark = SavedCheckpoint(folder / name).manifest.get("rescue")
+                mark = SavedCheckpoint(folder / name).rescue
                 if mark is None or mark["folder"] != folder.resolve().name:
                     return None
                 return cls(folder.resolve(), mark["stem"], mark["is_unnamed"])

@@ -405,6 +405,11 @@ class SavedCheckpoint:
     def provenance(self) -> dict[str, Any]:
         return dict(self.fingerprint.get("provenance", {}))
 
+    @property
+    def rescue(self) -> dict[str, Any] | None:
+        """The folder and the run of a checkpoint that was saved without `--checkpoint`; None for any other."""
+        return self.manifest.get("rescue")
+
     def verify(self) -> None:
         """Read all files. Raises DataError if one of them is damaged or missing."""
         with closing(_HashingThreads()) as threads:

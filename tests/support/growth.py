@@ -3,6 +3,7 @@
 import torch
 
 from nnlo.comm.base import Transport
+from nnlo.comm.virtual.collectives import VirtualRequest
 
 
 def held_bytes(exchange, model=None):
@@ -11,7 +12,7 @@ def held_bytes(exchange, model=None):
     seen = set()
 
     def visit(value):
-        if id(value) in seen or isinstance(value, Transport):
+        if id(value) in seen or isinstance(value, Transport | VirtualRequest):  # which reach all ranks
             return
         seen.add(id(value))
         if isinstance(value, torch.Tensor):

@@ -9,7 +9,6 @@ from __future__ import annotations
 import inspect
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import torch
@@ -103,14 +102,12 @@ class _CalledModel(nn.Module):
         self.model = model
         self.training = model.training
 
-        def call(*inputs: Any) -> Any:
+        def forward(*inputs: Any) -> Any:
             tensors: Iterator[Tensor] = iter(list_held_tensors(inputs))
             args, kwargs = spread_arguments(model, map_tensors(arguments, lambda _: next(tensors)))
             return model(*args, **kwargs)
 
-        forward: Any = partial(call)
         kind = inspect.Parameter.POSITIONAL_OR_KEYWORD
         # The exporters name the inputs by this signature.
-        forward.__signature__ = inspect.Signature([inspect.Parameter(name, kind) for name in names])
-        forward.__name__ = "forward"
+        vars(forward)["__signature__"] = inspect.Signature([inspect.Parameter(name, kind) for name in names])
         vars(self)["forward"] = forward
