@@ -43,6 +43,8 @@ ORDER_SETTINGS = "order_settings"
 SEEDED_BATCHES = "seeded_batches"
 #: Marks a run whose validation counts each sample of a summed score equally.
 COUNTS_SUMS = "counts_sums"
+#: Marks a run with `JobPlan.fuses_own_optimizer`.
+FUSES_OWN_OPTIMIZER = "fuses_own_optimizer"
 #: The key of `JobPlan.scheduler_intervals`. Runs without it have stepped by epoch, unless the user has said otherwise.
 SCHEDULER_INTERVALS = "scheduler_intervals"
 #: The key of `JobPlan.file_listing`. Runs before 0.15.0 lack it.
@@ -106,6 +108,7 @@ def fingerprint(
         **({} if job.earlier.averages_sums or job.kind.is_loop else {COUNTS_SUMS: True}),
         "mode": type(job.algorithm).__name__.lower(),
         "optimizer": job.optimizer and job.optimizer.name,
+        **({FUSES_OWN_OPTIMIZER: True} if job.fuses_own_optimizer else {}),
         **({"drop_last": True} if job.config.data.drop_last else {}),
         **({"cycle_data": True} if job.config.data.cycle_data else {}),
         "samples": data.samples,

@@ -15,7 +15,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from nnlo.checkpoint.constants import describe_constants, find_other_constants, read_constants, write_constants
-from nnlo.checkpoint.fingerprint import COUNTS_SUMS, FILE_LISTING, ORDER_SETTINGS, SEEDED_BATCHES
+from nnlo.checkpoint.fingerprint import COUNTS_SUMS, FILE_LISTING, FUSES_OWN_OPTIMIZER, ORDER_SETTINGS, SEEDED_BATCHES
 from nnlo.checkpoint.restored import catch_malformed_checkpoint
 from nnlo.checkpoint.store import RECORD_FILE, SavedCheckpoint, list_checkpoints
 from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_on_all, run_on_rank_zero
@@ -99,8 +99,15 @@ async def follow_earlier_run(transport: Transport, job: JobPlan, cleanup: ExitSt
         earlier = keep_recorded_steps(earlier, recorded)
     generator_state = await _align_generators(transport, job, earlier, cleanup)
     job = await run_on_all(transport, partial(job.choose_scale, earlier))
-    averages_sums = bool(earlier) and COUNTS_SUMS not in earlier
-    run = EarlierRun(digest, keeps_pipeline, is_unseeded, has_separate_parts, generator_state, averages_sums)
+    run = EarlierRun(
+        stored_digest=digest,
+        keeps_pipeline=keeps_pipeline,
+        has_unseeded_order=is_unseeded,
+        has_separate_parts=has_separate_parts,
+        generator_state=generator_state,
+        averages_sums=bool(earlier) and COUNTS_SUMS not in earlier,
+        has_unfused_steps=bool(earlier) and FUSES_OWN_OPTIMIZER not in earlier,
+    )
     return job.add(earlier=run, seeds=seeds)
 
 

@@ -349,6 +349,7 @@ def describe_for_optimizer(job: JobPlan, agreement: Agreement, module: nn.Module
     is_function = spec is not None and spec.kind is None
     may_give_module = not job.kind.is_loop and not adapter_of(module).is_keras
     model.gives_module = is_function and may_give_module
+    model.may_fuse = job.fuses_own_optimizer
     check_facts(job, {GROUPS: bool(model.groups), TORCH_OPTIMIZER: spec is not None})
     if spec is not None and (model.groups or not spec.is_flat) and not isinstance(job.loss.step.training, TrialStep):
         try:

@@ -43,6 +43,7 @@ class OptimizedModel:
         needs_closure: whether the optimizer cannot step without a closure.
         gives_module: whether the optimizer comes from a user's function, which gets the model itself.
         steps_module: whether that optimizer has the model's own parameters, so that nothing may use them during a step.
+        may_fuse: whether a user's optimizer may get fused steps; see `fusing.py`.
         optimizer_name: the class of the optimizer that was tried, in lower case; "" if none had to be tried.
         optimizer_rate: the learning rate of that optimizer's first group.
         optimizers: those of a manual step or a loop, which belong to the model that is trained and so exist only once.
@@ -58,6 +59,7 @@ class OptimizedModel:
     needs_closure: bool = False
     gives_module: bool = False
     steps_module: bool = False
+    may_fuse: bool = False
     optimizers: Any = None
     optimizer_name: str = ""
     optimizer_rate: float = math.nan

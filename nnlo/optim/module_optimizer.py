@@ -19,6 +19,7 @@ from nnlo.adapter import adapter_of
 from nnlo.errors import NnloError, OptionsError, TrainingError, describe_with_location
 from nnlo.optim.clip import Clip
 from nnlo.optim.flat_optimizer import FlatOptimizer
+from nnlo.optim.fusing import FUSED_CLASSES, FusedSteps
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.muon import Muon
 from nnlo.optim.saved_state import list_attributes, load_optimizer, place_state, save_optimizer
@@ -42,8 +43,6 @@ _SCHEDULED = ("lr", "momentum", "betas")
 _ZERO_STATE = ("Adadelta", "Adafactor", "Adam", "Adamax", "AdamW", "Muon", "NAdam", "RAdam", "RMSprop", "SGD")
 #: torch's classes that step each parameter by itself, and keep all their state by parameter.
 _SEPARABLE = (*_ZERO_STATE, "Adagrad", "ASGD", "Rprop")
-#: torch's classes that, with `fused=True`, can skip a step by a flag on the device.
-_FUSED = ("Adam", "AdamW", "SGD")
 
 
 @contextmanager
@@ -72,6 +71,7 @@ class ModuleOptimizer(FlatOptimizer):
         name: what messages call it.
         create: creates the torch optimizer for a model.
         device: where the vectors are, which need not be where the model is.
+        may_fuse: says of a class whether its steps may be fused there, if the user has left that open.
 
     Attributes:
         borrows_parameters: whether a step uses the model's own parameters.
@@ -87,8 +87,10 @@ class ModuleOptimizer(FlatOptimizer):
         model: OptimizedModel,
         clip: Clip,
         device: torch.device | str = "cpu",
+        may_fuse: Callable[[type[Optimizer]], bool] = lambda kind: False,
     ) -> None:
         self._device = device
+        self._may_fuse = may_fuse
         self._name = name
         self._create = create
         self._model = model
@@ -130,6 +132,10 @@ class ModuleOptimizer(FlatOptimizer):
         self._put_aside: list[tuple[Tensor, Tensor | None]] = []
         self._given_attributes = list_attributes(optimizer)
         self._given_groups = [dict(group) for group in optimizer.param_groups]
+        self._fused: FusedSteps | None = None
+        if type(optimizer) in FUSED_CLASSES and not _has_hooks(optimizer):  # a hook may lay out a gradient anew
+            trained = {parameter for parameter, slot in self._parameters if slot.name not in self._frozen_names}
+            self._fused = FusedSteps(optimizer, trained, self._may_fuse(type(optimizer)))
         return optimizer
 
     def _choose_module(self) -> nn.Module:
@@ -140,9 +146,9 @@ class ModuleOptimizer(FlatOptimizer):
         return copy_structure(self._model.module, convert)
 
     def step(self, vector: Tensor, gradient: Tensor) -> None:
-        step: Callable[[], object] = self.optimizer.step
+        step: Callable[..., object] = self._fused.step if self._fused else self.optimizer.step
         if self._condition is not None and self.skips_on_device:
-            step = partial(self._step_unless, self._condition.logical_not().float())
+            step = partial(step, found_inf=self._condition.logical_not().float())
         elif self._condition is not None and not self._condition:
             self._finder.log.take()
             return
@@ -153,22 +159,7 @@ class ModuleOptimizer(FlatOptimizer):
 
     @property
     def skips_on_device(self) -> bool:
-        """Fused SGD creates its momentum even in a step that it skips, so all parameters need their state first."""
-        optimizer = self.optimizer
-        if not _has_class_among(optimizer, _FUSED) or _has_hooks(optimizer):
-            return False
-        return all(
-            group["fused"] and (not group.get("momentum") or all(map(optimizer.state.get, group["params"])))
-            for group in optimizer.param_groups
-        )
-
-    def _step_unless(self, found_inf: Tensor) -> None:
-        """Take a fused step as a `GradScaler` does, which changes nothing if `found_inf` is 1."""
-        vars(self.optimizer)["found_inf"] = found_inf
-        try:
-            self.optimizer.step()
-        finally:
-            del vars(self.optimizer)["found_inf"]
+        return self._fused is not None and self._fused.can_skip
 
     def check_step(self) -> None:
         """Take a trial step, which spoils the state. Raises OptionsError if it fails, or changes what is not trained.
@@ -290,6 +281,8 @@ class ModuleOptimizer(FlatOptimizer):
         """Of settings and attributes, only those that the optimizer has changed itself: others may be given anew."""
         saved = save_optimizer(self.optimizer, [parameter for parameter, _ in self._parameters])
         state = saved["optimizer"]
+        if self._fused:
+            state["state"] = self._fused.to_unfused_state(state["state"])
         groups = zip(state["param_groups"], self._given_groups, strict=True)
         attributes = saved["attributes"]
         containers = {path: value for path, value in attributes.items() if isinstance(value, list | tuple | dict)}
@@ -320,6 +313,8 @@ class ModuleOptimizer(FlatOptimizer):
         for parameter, tensors in existing.items():  # they may lie in shared memory
             loaded = self.optimizer.state[parameter]
             loaded.update({name: value.copy_(loaded.get(name, value)) for name, value in tensors.items()})
+        if self._fused:
+            self._fused.note_loaded_state()
 
 
 def _has_hooks(optimizer: torch.optim.Optimizer) -> bool:

@@ -28,9 +28,8 @@ def to_plain_state_dict(
     if model.optimizers is not None:
         return result
     if isinstance(stepper, ModuleOptimizer):
-        changes = map_tensors(stepper.state_dict()["optimizer"]["param_groups"], torch.clone)
-        result = {"state": {}} | map_tensors(stepper.optimizer.state_dict(), torch.clone)
-        result["param_groups"] = [old | new for old, new in zip(groups, changes, strict=True)]
+        result = map_tensors(stepper.state_dict()["optimizer"], torch.clone)
+        result["param_groups"] = [old | new for old, new in zip(groups, result["param_groups"], strict=True)]
     elif spec and spec.is_flat:
         result = _split_by_parameter(groups, stepper, model)
     if len(result["param_groups"]) == 1 and (spec is None or (spec.kind and not model.groups)):

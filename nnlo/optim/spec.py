@@ -6,7 +6,7 @@ import inspect
 import math
 from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from numbers import Real
 from typing import Any, ClassVar, TypeGuard
 
@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from nnlo.errors import OptionsError
 from nnlo.optim.clip import NO_CLIP, Clip
 from nnlo.optim.flat_optimizer import KERNELS, FlatOptimizer, Kernel, ParameterSlice
+from nnlo.optim.fusing import FUSED_TYPES
 from nnlo.optim.groups import GROUPS_SOURCE, OptimizedModel, ParameterGroup
 from nnlo.optim.module_optimizer import ClosureOptimizer, ModuleOptimizer
 from nnlo.optim.muon import Muon, create_muon
@@ -32,8 +33,6 @@ GivenOptimizer = str | Callable[..., Any]
 #: Arguments that say how torch runs a step; users cannot set them.
 _INTERNAL_ARGUMENTS = {"foreach", "fused", "capturable", "differentiable", "maximize"}
 SETTING_ALIASES = {"learning_rate": "lr", "epsilon": "eps"}
-#: Only these types are fused: torch 2.13's fused SGD on the CPU leaves most elements of narrower vectors unchanged.
-FUSED_TYPES = (torch.float32, torch.float64)
 #: The name that stands for the model's own function `get_optimizer`.
 MODEL_OPTIMIZER = "get_optimizer"
 #: Settings that have a command-line flag of their own.
@@ -244,7 +243,7 @@ class OptimizerSpec:
             if model is None:
                 raise OptionsError(f"optimizer '{self.name}' needs the model: build it with the job's groups")
             wrapper = ClosureOptimizer if model.needs_closure else ModuleOptimizer
-            return wrapper(self.name, partial(self._create, model), model, self.clip, vector.device)
+            return self._wrap(wrapper, model, model, vector.device)
         kind = OPTIMIZERS[self.name]
         fused, kernel = kind.find_fused(vector.device) if self.fused and vector.dtype in FUSED_TYPES else (False, None)
         implementation: dict[str, Any] = {"fused": True} if fused else {"foreach": False}
@@ -268,6 +267,16 @@ class OptimizerSpec:
             raise OptionsError(f"optimizer '{self.name}'{where}: {str(error).splitlines()[0]}") from None
         log = None if model is None else model.missing
         return FlatOptimizer(optimizer, parts, self.clip, kernel if fused else None, slots, split, log)
+
+    def _wrap(
+        self, wrapper: type[ModuleOptimizer], whole: OptimizedModel, stepped: OptimizedModel, device: torch.device
+    ) -> ModuleOptimizer:
+        """The torch optimizer of the `whole` model, for the parameters in `stepped`, which may be a slice of it."""
+
+        def may_fuse(kind: type[torch.optim.Optimizer]) -> bool:
+            return whole.may_fuse and _has_skipping_kernel(kind, device)
+
+        return wrapper(self.name, partial(self._create, whole), stepped, self.clip, device, may_fuse)
 
     def _create(self, model: OptimizedModel, module: nn.Module) -> torch.optim.Optimizer:
         """The torch optimizer of `module`, which is `model.module` or a copy. Raises OptionsError."""
@@ -338,6 +347,13 @@ class OptimizerSpec:
                 raise OptionsError(f"'{key}' would change no group of optimizer '{self.name}': set it in that function")
             for group in heirs:
                 group[key] = value
+
+
+@cache
+def _has_skipping_kernel(kind: type[torch.optim.Optimizer], device: torch.device) -> bool:
+    """Whether a device has a fused step for one of torch's classes, and that step heeds `found_inf`."""
+    named = OptimizerSpec(optimizer_name(kind), {})
+    return named.build(torch.zeros(1, dtype=torch.float32, device=device)).kernel_can_skip
 
 
 def takes_setting(optimizer: GivenOptimizer, setting: str) -> bool:

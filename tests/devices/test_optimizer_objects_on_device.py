@@ -41,6 +41,14 @@ def test_two_fits_between_plain_epochs(options, device):
     torch.testing.assert_close(*results)
 
 
+def test_the_step_counts_come_back_on_the_host_to_a_model_that_stays_on_the_device(device):
+    model = loops.network().to(device)
+    optimizer = loops.adamw(model)
+    nnlo.fit(model, loops.batches(8, 16), optimizer=optimizer, step=loops.classify, epochs=1, verbose=False)
+    places = {(state["step"].device.type, state["exp_avg"].device.type) for state in optimizer.state.values()}
+    assert places == {("cpu", device.type)}
+
+
 class DeviceOnlySteps(torch.optim.SGD):
     """An optimizer whose step has only kernels for a GPU."""
 

@@ -54,11 +54,22 @@ def test_fit_in_one_process_waits_once_in_a_window_and_only_for_the_sums():
         assert waits == 1 and downloaded <= MOST_DOWNLOADED, name
 
 
-@pytest.mark.parametrize(("fused", "waits"), [(True, 1), (False, 1 + 8)])
+@pytest.mark.parametrize(("fused", "waits"), [(True, 1), (None, 1), (False, 1 + 8)])
 def test_only_an_optimizer_without_a_fused_form_waits_in_each_step(fused, waits):
     from tests.support.device_waits import measure_fit
 
     assert measure_fit(None, optimizer=lambda model: torch.optim.Adam(model.parameters(), fused=fused))[0] == waits
+
+
+def test_a_frozen_layer_in_the_optimizer_costs_no_wait():
+    from tests.support.device_waits import measure_fit
+
+    def make():
+        model = loops.network()
+        model[0].requires_grad_(False)
+        return model
+
+    assert measure_fit(None, make, optimizer=loops.momentum_sgd)[0] == 1
 
 
 def test_an_unused_parameter_costs_one_process_one_wait_a_step():

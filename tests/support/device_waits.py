@@ -170,6 +170,8 @@ def masked_cross_entropy(model, batch):
 WINDOWED = {
     "plain": {},
     "adam with clipping": {"optimizer": "adam", "clip_norm": 1.0},
+    "the user's AdamW": {"optimizer": loops.adamw},
+    "the user's SGD": {"optimizer": loops.momentum_sgd},
     "scheduler": {"scheduler": one_cycle},
     "ema": {"ema": 0.9},
     "batch norm": {"make": three_norms},

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 
 import torch
 from torch import Tensor
@@ -106,7 +105,7 @@ class SliceOptimizerSpec(OptimizerSpec):
             return super().build(vector, own)
         own.unused = groups.unused  # the optimizer is that of the whole model, and other parameters get no gradient
         own.gives_module = groups.gives_module
-        return _SliceModuleOptimizer(self.name, partial(self._create, groups), own, self.clip)
+        return self._wrap(_SliceModuleOptimizer, groups, own, vector.device)
 
 
 class _SliceModuleOptimizer(ModuleOptimizer):

@@ -57,6 +57,8 @@ class EarlierRun:
             such a state too.
         averages_sums: Whether the earlier run has weighted a summed validation score like a mean. Its best scores and
             its patiences compare only with such scores. True only for a run without the key `COUNTS_SUMS`.
+        has_unfused_steps: Whether the earlier run has left the implementation of the user's own optimizer to torch.
+            Fused steps round differently. True for a run without the key `FUSES_OWN_OPTIMIZER`.
     """
 
     stored_digest: str | None = None
@@ -65,6 +67,7 @@ class EarlierRun:
     has_separate_parts: bool = False
     generator_state: str | None = None
     averages_sums: bool = False
+    has_unfused_steps: bool = False
 
 
 class JobPlan(FindingHolder):
@@ -513,6 +516,14 @@ class JobPlan(FindingHolder):
     def torch_optimizer(self) -> OptimizerSpec | None:
         """The optimizer that parameter groups are for: the workers' own, or that of `--optimizer`; None without one."""
         return self.algorithm.worker_optimizer or self.optimizer
+
+    @property
+    def fuses_own_optimizer(self) -> bool:
+        """Whether the user's own optimizer may get fused steps. That of a custom loop steps as the script says."""
+        spec = self.torch_optimizer
+        if spec is None or spec.is_flat:
+            return False
+        return spec.fused and not (self.kind.is_loop or self.earlier.has_unfused_steps)
 
     @property
     def instances(self) -> OptimizerInstances | None:
