@@ -306,6 +306,12 @@ def is_lost_by_fork(device_module: object) -> bool:
     return bool(getattr(device_module, "_is_in_bad_fork", bool)())
 
 
+def list_group_backends() -> list[object]:
+    """The backends of all process groups of torch.distributed."""
+    groups = _read(_find("torch.distributed.distributed_c10d:"), "_world").pg_map
+    return [group._get_backend(device) for group in groups for device in group._device_types]
+
+
 def is_compiler_imported() -> bool:
     """Whether torch's compiler, which takes seconds to import, is in use."""
     return "torch._dynamo" in sys.modules

@@ -4,7 +4,7 @@ The ranks meet at a store that the first of them opens on a free port, so that m
 the store nor the backends authenticate their peers, so a group on one host listens on the loopback interface only.
 
 If a backend takes a minute to start, a warning says what the job waits for. Once the start has failed on one rank, the
-others have 10 seconds left.
+others have 10 seconds left, and each rank has as long to destroy what it has begun.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ import os
 import socket
 import sys
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent import futures
@@ -33,7 +32,8 @@ from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.unasked_group import UnaskedGroup
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.logs import EACH_TIME, LOG
-from nnlo.runtime.accelerator import device_identity, use_device
+from nnlo.runtime.accelerator import device_identity, find_gpu_allotter, use_device
+from nnlo.torch_compat import list_group_backends
 
 LOOPBACK = "127.0.0.1"
 #: The variables that name the network interface of gloo and of NCCL.
@@ -44,9 +44,6 @@ RENDEZVOUS_TIMEOUT = timedelta(seconds=60)
 NOTICE_SECONDS = 60.0
 #: Once a rank has failed to join, the others have so many seconds to fail too, so that the job can go on.
 GRACE_SECONDS = 10.0
-#: A pause before a group is destroyed, in which gloo's threads take the GIL to free their last tensors. If they do that
-#: later, they deadlock with the destructor of torch 2.6, which keeps the GIL, or abort a Python that is exiting.
-FREEING_SECONDS = 0.1
 #: Seconds between two exchanges of how far the ranks have come in joining.
 _POLL_SECONDS = 0.2
 #: How long a rank may wait for another in training: without limit, since MPI ends the job if a rank fails.
@@ -126,9 +123,28 @@ class TorchGroup:
         self._has_to_close = False
         if self._unasked:
             self._unasked.close()
-        time.sleep(FREEING_SECONDS)
         self._own = None  # its threads live as long as the object
-        dist.destroy_process_group()
+        destroy_groups()
+
+
+def destroy_groups() -> None:
+    """Destroy torch's default group, and with it all others.
+
+    A backend's destructor joins its threads, and gloo's need the GIL to free their last tensors. Before pytorch#154976,
+    a group keeps the GIL while it destroys its backends. A backend that outlives its group releases the GIL.
+    """
+    backends = list_group_backends()
+    dist.destroy_process_group()
+    del backends
+
+
+def _give_up_groups() -> None:
+    """Destroy the groups after a failed start. NCCL may block in that (pytorch#141510), and is then left behind."""
+    thread = threading.Thread(target=destroy_groups, name="destroying", daemon=True)
+    thread.start()
+    thread.join(GRACE_SECONDS)
+    if dist.is_initialized():
+        dist.group.WORLD = None  # so that no library tries to communicate through it
 
 
 def count_group_ranks() -> int:
@@ -209,11 +225,11 @@ async def create_torch_group(
 
     try:
         with on_loopback() if is_local else nullcontext():
-            await _await_joining(world, backend, _start_joining(join), start_timeout)
+            await _await_joining(world, backend, _start_joining(join, _advise_on_gpus(backend)), start_timeout)
     except OptionsError:
         own_groups.clear()
         if dist.is_initialized():
-            dist.destroy_process_group()
+            _give_up_groups()
         raise
     store.set_timeout(timeout)  # a rank may come late to a further group
     if warning is None:
@@ -265,18 +281,31 @@ def _reach_store(address: str, port: int) -> Any:
     try:
         return dist.TCPStore(address, port, is_master=False, timeout=RENDEZVOUS_TIMEOUT)  # type: ignore[attr-defined]
     except RuntimeError as error:
-        raise OptionsError(f"cannot reach {address}:{port} ({_first_line(error)})") from error
+        raise OptionsError(f"cannot reach {address}:{port} ({_describe(error)})") from error
 
 
-def _start_joining(join: Callable[[], None]) -> futures.Future[str]:
-    """Call `join` on another thread, since that may never return. The result says why it failed, or is empty."""
+def _advise_on_gpus(backend: str) -> str:
+    """What follows the reason why a backend has failed. Under Slurm, a common cause is NVIDIA/nccl#1948."""
+    if backend == "gloo" or find_gpu_allotter() != "Slurm":
+        return ""
+    return (
+        "; Slurm's --gpus-per-task hides the other GPUs of a node from a rank: ask for --gpus-per-node instead, or add "
+        "--gres-flags=allow-task-sharing"
+    )
+
+
+def _start_joining(join: Callable[[], None], advice: str) -> futures.Future[str]:
+    """Call `join` on another thread, since that may never return.
+
+    The result says why it has failed, followed by the `advice`. It is empty if the rank has joined.
+    """
     outcome: futures.Future[str] = futures.Future()
 
     def try_joining() -> None:
         try:
             join()
         except Exception as error:
-            outcome.set_result(_first_line(error) or type(error).__name__)
+            outcome.set_result(_describe(error) + advice)
         else:
             outcome.set_result("")
 
@@ -324,5 +353,6 @@ async def _await_joining(world: Transport, backend: str, own: futures.Future[str
         raise OptionsError(faults[0])
 
 
-def _first_line(error: Exception) -> str:
-    return str(error).partition("\n")[0]
+def _describe(error: Exception) -> str:
+    """An error in one line, without a stack of C++. NCCL's own words stand in the later lines."""
+    return " ".join(str(error).partition("Exception raised from")[0].split()) or type(error).__name__

@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from tests.mpi.launch import launch
+from tests.support.device_jobs import launch_on_devices
 
 FAILING_START = """
 import os, torch, nnlo
@@ -37,6 +38,62 @@ def test_a_start_that_fails_on_all_workers_is_refused_and_one_that_leaves_some_s
     assert result.stdout.count("refused: collective_backend='torch': gloo does not start on rank 1") == 3, result
     assert re.search(r"gloo does not start on rank 2 .*absent0.*waiting up to 0.5 s", result.stderr), result
     assert re.search(r"absent0.*rank 1 on \S+ is stuck in it", result.stderr), result
+
+
+NCCL_FAILURE = """
+import os, threading, torch, nnlo
+import torch.distributed as dist
+import tests.support.standin
+from nnlo.comm import torch_group
+
+def fail(*arguments, **keywords):
+    raise dist.DistBackendError(
+        "NCCL error in: NCCLUtils.cpp:77, unhandled cuda error\\nncclUnhandledCudaError: Call to CUDA function failed."
+        "\\nLast error:\\nCuda failure 101 'invalid device ordinal'\\nException raised from create\\nframe #0: c10"
+    )
+
+dist.all_reduce = fail
+dist.destroy_process_group = threading.Event().wait
+torch_group.GRACE_SECONDS = 2
+os.environ["SLURM_GPUS_PER_TASK"] = "1"
+data = (torch.zeros(8, 2), torch.zeros(8, dtype=torch.long))
+history = nnlo.fit(torch.nn.Linear(2, 2), data, batch=4, epochs=1, device="standin", verbose=False)
+assert not dist.is_initialized()
+print("trained on", history["epochs"][0]["samples"], flush=True)
+"""
+
+
+@pytest.mark.slow
+def test_a_failed_backend_is_quoted_and_left_behind_if_it_cannot_be_destroyed():
+    result = launch_on_devices(2, "-c", NCCL_FAILURE, timeout=90)
+    assert result.code == 0 and result.stdout.count("trained on 8") == 2, result
+    words = "unhandled cuda error .* Last error: Cuda failure 101 'invalid device ordinal'"
+    assert re.search(rf"{words}; Slurm's --gpus-per-task .* --gpus-per-node .* through the host", result.stderr), result
+    assert "frame #0" not in result.stderr, result
+
+
+EARLY_DESTRUCTION = """
+import sys, time, torch
+import torch.distributed as dist
+from mpi4py import MPI
+from nnlo.comm.torch_group import destroy_groups, on_loopback
+
+rank = MPI.COMM_WORLD.rank
+with on_loopback():
+    dist.init_process_group("gloo", store=dist.FileStore(sys.argv[1], 2), rank=rank, world_size=2)
+    further = dist.new_group()
+time.sleep(0.3 * rank)  # rank 0 is destroying its groups by then
+dist.all_reduce(torch.ones(4), group=further, async_op=True)
+dist.all_reduce(torch.ones(4), async_op=True)
+del further
+destroy_groups()
+"""
+
+
+@pytest.mark.quick  # for `make test-oldest`, whose torch has the deadlock
+def test_groups_are_destroyed_while_their_threads_still_have_tensors_to_free(tmp_path):
+    result = launch(2, [sys.executable, "-c", EARLY_DESTRUCTION, str(tmp_path / "store")], timeout=60)
+    assert result.code == 0, result
 
 
 SLOW_START = """

@@ -7,7 +7,6 @@ import os
 import re
 import socket
 import sys
-import time
 from contextlib import ExitStack
 from datetime import timedelta
 from functools import partial
@@ -21,10 +20,10 @@ from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.torch_group import (
     COLLECTIVE_TIMEOUT,
-    FREEING_SECONDS,
     count_group_ranks,
     create_torch_group,
     default_backend,
+    destroy_groups,
     find_obstacle,
     on_loopback,
 )
@@ -133,8 +132,7 @@ def _set_variables(hosts: list[str], rank: int, device: torch.device) -> None:
 def end_process_group() -> None:
     """Destroy the process group that nnlo has started, if any, and unset its environment variables."""
     if _started_for and count_group_ranks():
-        time.sleep(FREEING_SECONDS)
-        dist.destroy_process_group()
+        destroy_groups()
     _started_for.clear()
     _environment.close()
 
