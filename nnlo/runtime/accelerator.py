@@ -128,6 +128,14 @@ def has_float64(device: torch.device) -> bool:
     return device.type != "mps" and bool(getattr(_read_properties(device), "has_fp64", True))
 
 
+def read_free_memory(device: torch.device) -> int:
+    """The free bytes of `device`; 0 if it cannot tell, as many of Intel's GPUs cannot (pytorch#146899)."""
+    try:
+        return int(torch.get_device_module(device).mem_get_info(device)[0])
+    except RuntimeError:
+        return 0
+
+
 def has_streams(device: torch.device) -> bool:
     """Whether `device` has streams as CUDA does. On one without, such as MPS, two threads must not run kernels."""
     module = torch.get_device_module(device)

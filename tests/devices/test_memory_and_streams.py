@@ -11,6 +11,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from tests.support.addresses import X, Y, assert_same_model, fit, make_odd_model, train_in_loop, train_plainly
+from tests.support.device_jobs import launch_on_devices
 
 
 @pytest.fixture
@@ -81,6 +82,13 @@ def test_the_thread_of_a_step_has_the_stream_of_the_caller(device):
         fit(model, device, comm=VirtualWorld(3))
     assert seen == {True}
     assert_same_model(model, plain)
+
+
+@pytest.mark.slow
+@pytest.mark.standin
+def test_batchnorm_is_synchronised_on_a_stream_of_the_model():
+    result = launch_on_devices(2, "-m", "tests.support.model_stream")
+    assert result.code == 0, result
 
 
 class KnowsItsDevice(nn.Linear):

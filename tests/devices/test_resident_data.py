@@ -66,6 +66,15 @@ def test_the_ranks_on_a_device_share_a_twentieth_of_its_free_memory(spare, stays
     assert bool(reads) == stays
 
 
+def test_a_device_that_cannot_tell_its_free_memory_keeps_no_data(data, device, reads, monkeypatch):
+    def refuse(device):
+        raise RuntimeError("the device does not support querying the available free memory")
+
+    monkeypatch.setattr(torch.get_device_module(device), "mem_get_info", refuse)
+    train(data, device)
+    assert not reads
+
+
 def test_large_data_are_not_read_once_more_for_a_single_pass(data, device, reads, monkeypatch):
     monkeypatch.setattr(resident, "PIECE_BYTES", 60 * FEATURES * 4)
     train(data, device, epochs=1)

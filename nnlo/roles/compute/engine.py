@@ -39,7 +39,7 @@ from nnlo.roles.compute.step_calls import Sequel, StepCalls
 from nnlo.roles.context import RankContext
 from nnlo.roles.heartbeats import HeartbeatSender
 from nnlo.roles.plan import StepKind
-from nnlo.runtime.accelerator import device_generator
+from nnlo.runtime.accelerator import device_generator, read_free_memory
 from nnlo.runtime.out_of_memory import OutOfDeviceMemory
 from nnlo.runtime.rng import RngState, restart_rnn_dropout
 from nnlo.runtime.watchdog import Watchdog
@@ -132,9 +132,8 @@ def _can_leave_divisor_on_device(job: JobPlan, context: RankContext) -> bool:
 
 def _keep_small_data(prefetcher: Prefetcher, job: JobPlan, device: torch.device, ranks: int, batch: Batch) -> None:
     """Have the data stay on `device` if they are small beside this rank's share of the memory that is still free."""
-    free_bytes, _ = torch.get_device_module(device).mem_get_info(device)
     passes = (job.rounds_in_epochs or job.epochs) / (job.topology.workers * job.topology.processes)
-    prefetcher.keep_on_device(batch, device, free_bytes / ranks, passes)
+    prefetcher.keep_on_device(batch, device, read_free_memory(device) / ranks, passes)
 
 
 async def _continue_step(work: Callable[[], T]) -> T:
@@ -231,7 +230,8 @@ class GradientEngine:
         self.prefetcher = Prefetcher(transport, loader, self._skips_bad_batches)
         prefetcher = self.prefetcher  # a cycle would hold the engine's memory
         self._keep_data: Callable[[Batch], None] | None = None  # for the first batch, once its step has taken memory
-        if self._staging and self._staging.has_streams and context.plan.step is not StepKind.CLOSURE:
+        has_streams = self._staging is not None and self._staging.has_streams
+        if has_streams and loader.fixed_samples and context.plan.step is not StepKind.CLOSURE:
             self._keep_data = partial(_keep_small_data, prefetcher, job, self._device, context.ranks_on_device)
         seed = (job.seed, self._locator.worker) if job.has_teams else job.seed  # each team has batches of its own
         numbers = SameNumbers(lambda: (seed, prefetcher.taken), lambda: True)

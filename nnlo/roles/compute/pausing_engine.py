@@ -27,6 +27,7 @@ from nnlo.roles.compute.step_calls import LOSS_SCALE, WEIGHTS, NormCalls, StepCa
 from nnlo.roles.compute.step_thread import StepThread
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
+from nnlo.runtime.accelerator import has_streams
 from nnlo.tensors.gather.joining import Joined, Joining
 from nnlo.tensors.gather.parts import Part
 from nnlo.tensors.gather.rows import TensorParts
@@ -207,7 +208,10 @@ class PausingEngine(GradientEngine):
         return bool(self.step_samples)
 
     def add_up(self, layer: float, vector: Tensor) -> Tensor:
-        return self.wait_for(partial(self.calls.add_up, layer, vector), is_device_idle=True)
+        add = partial(self.calls.add_up, layer, vector)
+        if has_streams(vector.device):  # the role's thread queues the sum, and the model may be on a stream of its own
+            add = partial(add, stream=torch.get_device_module(vector.device).current_stream(vector.device))
+        return self.wait_for(add, is_device_idle=True)
 
     def add_up_gradients(self, layer: int, vector: Tensor) -> Tensor:
         if read_backward_pass() == self._derivative_pass:  # its gradients have the same scale on all workers

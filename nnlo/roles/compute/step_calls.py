@@ -9,7 +9,7 @@ import math
 from collections.abc import Sequence
 from enum import IntEnum
 from itertools import compress
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -21,6 +21,7 @@ from nnlo.comm.meeting import open_meeting
 from nnlo.comm.sum_sizes import MOST_GATHERED_BYTES
 from nnlo.comm.torch_group import TorchGroup
 from nnlo.errors import TrainingError
+from nnlo.runtime.accelerator import use_stream
 from nnlo.tensors.gather.messages import (
     pack_parts,
     read_flags,
@@ -285,8 +286,9 @@ class NormCalls(StepCalls):
         """NumPy fills and reads so few numbers in a fraction of torch's time, which counts at every layer."""
         return np.zeros(_HEAD_NUMBERS + self._room)
 
-    async def add_up(self, call: float, vector: Tensor) -> Tensor:
-        total = (await self._call(call, vector)).total
+    async def add_up(self, call: float, vector: Tensor, stream: Any = None) -> Tensor:
+        """For a `vector` on a device, `stream` is the one that computes it, and that goes on with the sum."""
+        total = (await self._call(call, vector, stream)).total
         assert total is not None
         return total
 
@@ -310,7 +312,7 @@ class NormCalls(StepCalls):
         result = await self._call(_FOLLOW)
         return await super().follow_one() if result.call in (GATHER, GATHER_BACKWARD, TERMS) else result
 
-    async def _call(self, call: float, vector: Tensor | None = None) -> _CallSum:
+    async def _call(self, call: float, vector: Tensor | None = None, stream: Any = None) -> _CallSum:
         self.last_call = call
         own_length = 0 if vector is None else len(vector)
         asking = True
@@ -333,7 +335,8 @@ class NormCalls(StepCalls):
         if on_device:
             if on_device != callers:
                 raise CallsDiffer(_MISMATCH)
-            return _CallSum(calls / callers, callers, self._sum_on_devices(vector, length))
+            with use_stream(stream):
+                return _CallSum(calls / callers, callers, self._sum_on_devices(vector, length))
         total = message[_HEAD_NUMBERS : _HEAD_NUMBERS + length]
         if length > self._room:
             total = np.zeros(length)

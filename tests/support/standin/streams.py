@@ -58,10 +58,15 @@ class Stream:
     """This stream's next work follows so many `kernels` of the default stream, and the time `ends_at`."""
 
     def __init__(self, device=None, priority=0):
-        self.device = device
+        self._device = device
         self.transfers = []
         self.kernels = 0
         self.ends_at = 0.0
+
+    @property
+    def device(self):
+        """The default stream serves all devices of the stand-in."""
+        return self._device or torch.device("standin", torch.accelerator.current_device_index())
 
     def add(self, *transfers):
         with _LOCK:
