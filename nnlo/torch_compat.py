@@ -308,7 +308,7 @@ def is_lost_by_fork(device_module: object) -> bool:
 
 def list_group_backends() -> list[object]:
     """The backends of all process groups of torch.distributed."""
-    groups = _read(_find("torch.distributed.distributed_c10d:"), "_world").pg_map
+    groups = _read(_find("torch.distributed.distributed_c10d:_world"), "pg_map")
     return [group._get_backend(device) for group in groups for device in group._device_types]
 
 

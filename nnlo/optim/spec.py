@@ -274,7 +274,7 @@ class OptimizerSpec:
         """The torch optimizer of the `whole` model, for the parameters in `stepped`, which may be a slice of it."""
 
         def may_fuse(kind: type[torch.optim.Optimizer]) -> bool:
-            return whole.may_fuse and _has_skipping_kernel(kind, device)
+            return whole.may_fuse and _has_skipping_kernel(optimizer_name(kind), device)
 
         return wrapper(self.name, partial(self._create, whole), stepped, self.clip, device, may_fuse)
 
@@ -350,9 +350,9 @@ class OptimizerSpec:
 
 
 @cache
-def _has_skipping_kernel(kind: type[torch.optim.Optimizer], device: torch.device) -> bool:
-    """Whether a device has a fused step for one of torch's classes, and that step heeds `found_inf`."""
-    named = OptimizerSpec(optimizer_name(kind), {})
+def _has_skipping_kernel(name: str, device: torch.device) -> bool:
+    """Whether a device has a fused step for the optimizer of this name, and that step heeds `found_inf`."""
+    named = OptimizerSpec(name, {})
     return named.build(torch.zeros(1, dtype=torch.float32, device=device)).kernel_can_skip
 
 

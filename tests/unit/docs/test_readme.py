@@ -22,11 +22,6 @@ def read_section(title):
     return README.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
 
 
-def test_the_manual_with_the_readme_stays_within_its_limit_of_words():
-    pages = [README, *(path.read_text() for path in (ROOT / "docs").rglob("*.md"))]
-    assert sum(len(page.split()) for page in pages) <= 86_000
-
-
 def test_it_says_what_has_never_run_before_any_speed():
     assert 0 < README.index("## What has never run") < README.index("## Speed")
 

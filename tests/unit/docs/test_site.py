@@ -67,6 +67,7 @@ LAUNCHERS = {
     "--smpiargs",
     "--gpus-per-task",
     "--gpus-per-node",
+    "--gres-flags",
 }
 """Flags of srun, sbatch, scancel, mpirun, mpiexec, env and docker."""
 
