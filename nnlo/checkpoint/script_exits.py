@@ -20,7 +20,7 @@ from nnlo.errors import OptionsError
 from nnlo.loop.objects import copy_tree, sum_tensors
 from nnlo.loop.optimizers import read_rate
 from nnlo.loop.state import LoopState
-from nnlo.model.inspect.state import read_version
+from nnlo.model.inspect.saved_tensors import read_version
 from nnlo.optim.wrappers import drives_any
 from nnlo.storage.serialize import Tree
 from nnlo.tensors.sharded import local_part

@@ -24,6 +24,7 @@ from typing import Any
 from torch import Tensor
 
 from nnlo.errors import TrainingError, describe_error
+from nnlo.model.inspect.step_state import OWN_KEY, SHARED_KEY
 from nnlo.storage.serialize import SerializedTree, Tree, load_object_state
 from nnlo.tensors.extra_state import EXTRA_KEY
 from nnlo.tensors.loss_modules import is_of_loss
@@ -99,7 +100,8 @@ class WorkerState:
         self.algorithm: Tree = tree.get("algorithm")
         self.local: Tree = tree.get("computing", {}).get("local", {})
         # What a worker that the saved run did not have takes over from the first.
-        self.inherited: Tree = {name: one for name, one in self.local.items() if name == EXTRA_KEY or is_of_loss(name)}
+        keys = (EXTRA_KEY, SHARED_KEY, OWN_KEY)
+        self.inherited: Tree = {name: one for name, one in self.local.items() if name in keys or is_of_loss(name)}
         self.generator: Tree = tree.get("computing", {}).get("generator")
 
         # Without a parameter server.

@@ -36,7 +36,7 @@ from nnlo.loop.optimizer_state import OptimizerState
 from nnlo.loop.rendezvous import PREPARE, START
 from nnlo.loop.stepping.base import Stepping
 from nnlo.manager.sharing import broadcast_model
-from nnlo.model.inspect.state import has_lazy_tensors
+from nnlo.model.inspect.saved_tensors import has_lazy_tensors
 from nnlo.model.replica import place_model
 from nnlo.observer import Feature, Observer
 from nnlo.optim.saved_state import list_tables

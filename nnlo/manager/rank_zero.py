@@ -229,11 +229,17 @@ def _restore_callbacks(restored: RestoredCheckpoint, callbacks: Sequence[Callbac
 
 
 def _untrained_error(history: History) -> TrainingError | None:
-    """The error if there was not a single batch, or none that could be read."""
+    """The error if there was not a single batch, none that could be read, or none with a finite gradient."""
     epochs = history["epochs"]
     if epochs and not epochs[-1]["samples"]:
         return TrainingError("generate_data() yielded nothing to train on: it must begin anew in each call")
-    if any(entry["updates"] for entry in epochs) or not any(entry["skipped"] for entry in epochs):
+    if any(entry["updates"] for entry in epochs):
+        return None
+    if any(entry["refused"] for entry in epochs):
+        return TrainingError(
+            "every step was skipped for inf or nan, so nothing was trained: look for such values in the data"
+        )
+    if not any(entry["skipped"] for entry in epochs):
         return None
     return TrainingError("no batch could be read, so nothing was trained: --check-data names the files")
 

@@ -6,7 +6,7 @@ A checkpoint does not say where these were, so the likely places are tried.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import combinations
@@ -71,3 +71,16 @@ def adopt_earlier_layout(module: nn.Module, changes: StateChanges, layout: Layou
     if layout.mutations and warns:
         LOG.warning("what forward() changes in '%s' is lost, as in the earlier run", layout.mutations[0].name)
     return replace(full, mutated=layout.mutated, earlier_digest=digest)
+
+
+def adopt_frozen_layout(
+    module: nn.Module, changes: StateChanges, layout: Layout, stored_digest: str, frozen: Sequence[nn.Parameter]
+) -> Layout:
+    """Up to 0.16.0, the parameters that a first step had `frozen` stayed out of the layout. Return the stored one."""
+    for parameter in frozen:
+        parameter.requires_grad_(False)
+    if frozen and (earlier := Layout.of(module, changes)).digest == stored_digest:
+        return earlier
+    for parameter in frozen:
+        parameter.requires_grad_(True)
+    return layout

@@ -48,6 +48,16 @@ class BatchGradient:
         scale = step.loss.step.loss_scale
         self._step = ScaledStep(step, gradient, scale) if amp is torch.float16 or scale else step
 
+    @property
+    def is_scaled(self) -> bool:
+        """Whether the loss is scaled, as for float16."""
+        return isinstance(self._step, ScaledStep)
+
+    def abandon(self) -> None:
+        """Forget a step that was given up, and free its graph."""
+        self.step.abandon()
+        self.gradients.abandon()
+
     def start(self, x: Any, y: Any, samples: int | None = None) -> StepResult:
         """Run the forward pass of a batch ahead; the next call goes on from its result."""
         return self.step.start(x, y, samples)
@@ -55,7 +65,7 @@ class BatchGradient:
     def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> Tensor:
         """Compute the gradient, and add to `sums`, float64 with an element for each of `sum_names`.
 
-        Returns the value that was differentiated.
+        Returns the value that was differentiated. Raises Overflow if the loss `is_scaled`.
         """
         self.gradients.begin()
         loss = self._step(x, y, sums, samples=samples)

@@ -13,7 +13,7 @@ from torch.utils.hooks import RemovableHandle
 
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.model.inspect.state import DECLARATION
+from nnlo.model.inspect.step_state import DECLARATION, OWN_KEY, SHARED_KEY, get_step_state
 from nnlo.tensors.extra_state import EXTRA_KEY
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.loading.hooks import ENTRIES_KEY, SavedEntries, describe_entries, find_scales, run_load_hooks
@@ -35,6 +35,8 @@ from nnlo.tensors.named import (
 
 #: The key of the added and the removed parameters in a checkpoint.
 PARAMETERS_KEY = "nnlo.parameters"
+#: The keys of a state that name no tensor.
+_OTHER_KEYS = frozenset((EXTRA_KEY, PARAMETERS_KEY, ENTRIES_KEY, SHARED_KEY, OWN_KEY))
 _OTHER_PARAMETERS = "the checkpoint's model has other parameters than this one, since its run had"
 _CURE = (
     "give the model its final parameters before the training, as by prune.identity(layer, 'weight') for later "
@@ -44,6 +46,8 @@ _CURE = (
 
 class LocalState:
     """Watches the tensors that are taken for constant or may outgrow their place in a message, and the extra state.
+
+    It also holds the variables of the step that the loss depends on; see `StepState`.
 
     A worker keeps its own copy of one that changes. It is part of the worker's checkpoint, and rank 0 gets it when
     training ends. `validation/worker_state.py` gives rank 0 most of that state at sync points too.
@@ -66,6 +70,7 @@ class LocalState:
         tensors = named_tensors(module)
         sent = {slot.name for slot in (*layout.parameters, *layout.buffers, *layout.counters)}
         self._module = module
+        self._variables = get_step_state(module)
         self.warns = warns
         self._shapes = {name: tensor.shape for name, tensor in tensors.items()}
         unsent = [name for name in tensors if name not in sent]
@@ -138,16 +143,18 @@ class LocalState:
         """Afterwards, the resized buffers that are no caches, and the unsent ones of loss modules, are as before.
 
         A validation in a worker's process has no copy of them, and an observer of quantisation changes them there too.
+        So does a step that counts its calls in a variable, which is put back as well.
         """
         of_loss = {name: one for name, one in named_loss_buffers(self._module).items() if name not in self._sent}
         saved = {name: buffer.clone() for name, buffer in (self.find_resized() | of_loss).items()}
-        yield
+        with self._variables.save_for_validation():
+            yield
         for name, buffer in named_buffers(self._module).items():
             if name in saved and buffer.shape == saved[name].shape:
                 buffer.data = saved[name]
 
     def state_dict(self, persistent_only: bool = False) -> dict[str, Any]:
-        """The changed tensors, each as its type, its shape and its bytes; and any extra state that has changed."""
+        """The changed tensors, each as its type, its shape and its bytes; any changed extra state; and variables."""
         changes = self.find_changes()
         if persistent_only:
             changes = {name: tensor for name, tensor in changes.items() if is_persistent(self._module, name)}
@@ -156,11 +163,11 @@ class LocalState:
             entries = read_extra(self._module).items()
             if extra := {name: value for name, value in entries if describe_entry(value) != self._extra.get(name)}:
                 state[EXTRA_KEY] = encode_extra(extra)
-        return state
+        return state | self._variables.encode_shared()
 
     def save(self) -> dict[str, Any]:
         """The `state_dict` for a checkpoint, with the names of the parameters that the training has changed."""
-        state = self.state_dict()
+        state = self.state_dict() | self._variables.encode_own()
         now = name_parameters(self._module)
         added = {name: now[name].requires_grad for name in state if name in now and name not in self._first_parameters}
         removed = sorted({*(self._first_parameters - now.keys()), *self._to_remove})
@@ -175,7 +182,7 @@ class LocalState:
         self, state: Mapping[str, Any], added: Collection[str], removed: Collection[str]
     ) -> dict[str, Collection[str]]:
         """The names of the changed tensors by what was done to them, if the first model cannot take this `state`."""
-        of_model = [name for name in state if name != EXTRA_KEY and not is_of_loss(name)]
+        of_model = [name for name in state if name not in _OTHER_KEYS and not is_of_loss(name)]
         in_new_layers = [name for name in of_model if name.rpartition(".")[0] not in self._layers]
         resized = self._trained & state.keys()
         # A parameter that has given way to others is computed by a hook or a class, which no checkpoint holds.
@@ -190,6 +197,10 @@ class LocalState:
         """
         tensors = dict(state)
         tensors.pop(ENTRIES_KEY, None)
+        if not trains_on:
+            tensors.pop(OWN_KEY, None)
+        elif self.warns:
+            self._variables.warn_of_iterator()
         trainable, removed = tensors.pop(PARAMETERS_KEY, ({}, []))
         known = name_parameters(self._module)
         added = [name for name in trainable if name not in known]
@@ -203,7 +214,7 @@ class LocalState:
             owner, leaf = find_owner(self._module, name)
             empty = next(iter(known.values())).new_empty(0, dtype=getattr(torch, tensors[name][0]))
             setattr(owner, leaf, nn.Parameter(empty, trainable[name]))
-        self.load_state_dict(tensors)
+        self.load_state_dict(tensors, warns=self.warns and trains_on)
 
     def run_load_hooks(self, state: Mapping[str, Any], entries: SavedEntries | None) -> None:
         """Run the module's load hooks, once it has its weights and `state`, which is a result of `save`."""
@@ -253,8 +264,8 @@ class LocalState:
         self._unused = {}
         self._to_remove = []
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Give the module the contents of a `state_dict`."""
+    def load_state_dict(self, state: Mapping[str, Any], warns: bool = False) -> None:
+        """Give the module the contents of a `state_dict`; with `warns`, say which variables cannot take theirs."""
         device = next(self._module.parameters()).device
         tensors = {}
         for name, value in decode_tensors(state).items():
@@ -269,6 +280,7 @@ class LocalState:
         write_tensors(self._module, tensors)
         if EXTRA_KEY in state:
             write_encoded_extra(self._module, state[EXTRA_KEY])
+        self._variables.load(state, warns)
 
 
 def encode_tensors(tensors: Mapping[str, Tensor]) -> dict[str, Any]:
@@ -282,7 +294,7 @@ def encode_tensors(tensors: Mapping[str, Tensor]) -> dict[str, Any]:
 def decode_tensors(state: Mapping[str, Any]) -> dict[str, Tensor]:
     """The tensors in a result of `LocalState.state_dict` or `LocalState.save`, dense and on the CPU."""
     tensors = {}
-    for name in state.keys() - {EXTRA_KEY, PARAMETERS_KEY, ENTRIES_KEY}:
+    for name in state.keys() - _OTHER_KEYS:
         dtype, shape, data = state[name]
         value = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
         as_bytes(value).copy_(data)

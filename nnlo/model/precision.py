@@ -18,7 +18,7 @@ from nnlo.errors import OptionsError
 from nnlo.model.step import GradientStep, eval_mode, training_mode
 from nnlo.registry import Registry
 from nnlo.runtime.out_of_memory import OutOfDeviceMemory
-from nnlo.tensors.named import named_buffers, parameter_dtype
+from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.ops import flag_finite
 
 AMP: Registry[torch.dtype] = Registry("mixed precision (--amp)")
@@ -41,10 +41,14 @@ def refuse_idle_amp(module: nn.Module, amp: torch.dtype | None) -> None:
         raise OptionsError("--amp has no effect on a model of float64: drop it")
 
 
+class Overflow(Exception):
+    """The gradient of a batch has overflown. The loss scale is lower now, and the batch has to be computed again."""
+
+
 class ScaledStep:
     """A GradientStep with loss scaling, so that small gradients do not underflow in fp16.
 
-    A batch whose gradient overflows is computed again with half the scale, so that no sample is lost. If the
+    A batch whose gradient overflows raises `Overflow`, and adds nothing to the sums. So no sample is lost. If the
     loss itself is not finite, no scale would help: the gradient is left as it is, for the caller to check.
     `gradient`, shape (n,), is the memory that holds the gradients of all parameters. `scale` is the initial scale.
 
@@ -63,18 +67,10 @@ class ScaledStep:
     def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> Tensor:
         before = sums.clone()
         loss, is_final = self._attempt(x, y, sums, samples)
-        if is_final:
-            return loss
-        # The batch has entered BatchNorm's statistics already, so the buffers get their present values back.
-        buffers = named_buffers(self._step.module)
-        kept = {name: buffer.clone() for name, buffer in buffers.items() if buffer.layout is torch.strided}
-        while not is_final:
+        if not is_final:
             sums.copy_(before)
             self._gradient.zero_()
-            loss, is_final = self._attempt(x, y, sums, samples)
-        for name, buffer in named_buffers(self._step.module).items():
-            if name in kept and kept[name].shape == buffer.shape and not torch.equal(kept[name], buffer):
-                buffer.detach().copy_(kept[name])
+            raise Overflow
         return loss
 
     def state_dict(self) -> dict[str, float]:

@@ -27,12 +27,21 @@ from nnlo.errors import TrainingError
 from nnlo.model import Loss
 from nnlo.model.inspect.settings import HOOK, assign_setting, find_setting, is_plain, list_settings
 from nnlo.model.inspect.uses import record_assignments, record_calls
-from nnlo.model.inspect.walker import CONTAINERS, MOST_ELEMENTS, SCALARS, Member, count_items, iterate_items, walk
+from nnlo.model.inspect.walker import (
+    CONTAINERS,
+    MOST_ELEMENTS,
+    SCALARS,
+    Member,
+    count_items,
+    is_metric,
+    iterate_items,
+    walk,
+)
 from nnlo.model.manual.trial import TrialStep
 from nnlo.options import to_python_number
 from nnlo.roles.context import RankContext
 from nnlo.roles.growing import GrowingDecoder, GrowingEncoder
-from nnlo.roles.model_metrics import count_updates, is_metric, list_state_names, was_changed
+from nnlo.roles.model_metrics import count_updates, list_state_names, was_changed
 from nnlo.tensors.loss_modules import get_loss_modules
 from nnlo.torch_compat import tensor_version
 from nnlo.training.callbacks import Callback

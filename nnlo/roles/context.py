@@ -44,9 +44,6 @@ class LateTrial(Protocol):
     def find_fault(self, part: Batch, epoch: int, form: FormKeys | None) -> str:
         """Return why batches must not be divided, or "". If all is well, `signatures` gets that of `form`."""
 
-    def save_variables(self) -> Callable[[], None]:
-        """Return a function that gives the variables which a step changes their present values."""
-
 
 class RankContext(FindingHolder):
     """One rank's model, data and connections."""
@@ -64,6 +61,7 @@ class RankContext(FindingHolder):
     local_state: LocalState  # the buffers and frozen parameters that are not exchanged
     turn: ModelTurn | None  # on rank 0, its use of the model, if a worker in the same process trains the same object
     late_trial: LateTrial | None = None  # on a rank that computes a part of each batch, repeats the set-up's comparison
+    late_check: Callable[[], None] | None = None  # on such a rank, raises if the step has begun to read one of its logs
 
     # What connects this rank to other ranks, and to its process.
     exchange_group: Transport | None  # the ranks that exchange updates; None on the members of a team

@@ -14,7 +14,7 @@ from typing import Any
 from torch import nn
 
 from nnlo.adapter import adapter_of
-from nnlo.roles.model_metrics import is_metric
+from nnlo.model.inspect.walker import is_metric
 from nnlo.training.plan.job_plan import JobPlan
 
 #: The function by which a metric of torchmetrics asks whether there are other ranks.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -11,14 +10,10 @@ from torch import Tensor, nn
 
 from nnlo.logs import LOG
 from nnlo.model.inspect.uses import record_assignments
+from nnlo.model.inspect.walker import is_metric
 
 #: What `update`, `compute` and `reset` assign besides a metric's declared states.
 _BOOKKEEPING = ("_update_count", "_computed", "_forward_cache", "_cache", "_is_synced")
-
-
-def is_metric(value: Any) -> bool:
-    """Whether a value is a `torchmetrics.Metric`. This does not import torchmetrics."""
-    return isinstance(value, getattr(sys.modules.get("torchmetrics"), "Metric", ()))
 
 
 def list_state_names(metric: Any) -> set[str]:

@@ -1,6 +1,6 @@
 """The plain attributes in which a model keeps what it has learnt, such as the running sums of a normaliser.
 
-The set-up finds them (`manager/setup/attributes.py`). From then on they count as extra entries of the model's state
+The set-up finds them (`manager/setup/variables/`). From then on they count as extra entries of the model's state
 (`read_extra`), so they reach validation, checkpoints, the best weights and all ranks as `get_extra_state` does.
 Files of weights have them in their metadata, where `load_state_dict` does not look.
 

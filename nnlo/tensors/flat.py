@@ -546,7 +546,7 @@ class FlatModel:
             yield
         finally:
             if self._apart:
-                self._gather_float_buffers()
+                self.gather_float_buffers()
             self._are_lent = False
 
     def write_float_buffers(self) -> None:
@@ -585,9 +585,10 @@ class FlatModel:
             else:
                 data = as_bytes(current) if current.is_cpu else as_real(current.detach()).reshape(-1).view(torch.uint8)
                 words.view(torch.uint8)[: current.nbytes].copy_(data)
-        self._gather_float_buffers()
+        self.gather_float_buffers()
 
-    def _gather_float_buffers(self) -> None:
+    def gather_float_buffers(self) -> None:
+        """Make sure that `buffers` holds the float buffers, also those to which the module has assigned a tensor."""
         for owner, name, view in self._float_buffers:
             current = getattr(owner, name)
             if _has_shape(current, view.shape) and current.data_ptr() != view.data_ptr():
@@ -597,6 +598,11 @@ class FlatModel:
                 else:
                     setattr(owner, name, view.detach())
         self.read_buffers()
+
+    def list_counter_places(self, with_norms: bool) -> list[tuple[nn.Module, str]]:
+        """The submodule and the name of each integer buffer; the counts of the layout's `norms` only `with_norms`."""
+        counts = () if with_norms else {norm.count for norm in self.layout.norms}
+        return [(owner, name) for owner, name, slot, _ in self._integer_buffers if slot.offset not in counts]
 
     def write_counters(self, counters: Tensor) -> None:
         """Set the module's integer buffers to `counters` (int64)."""

@@ -19,6 +19,7 @@ from nnlo.torch_compat import COMPILED_MODULE, non_persistent_buffers, own_buffe
 
 #: In the metadata of a weights file: the checksums of the tensors that --save-trainable-only has left out, by name.
 OMITTED_KEY = "nnlo.omitted"
+_SPOT_ELEMENTS = 4096
 #: All of torch's dtypes, by names such as "torch.float32".
 DTYPES = {str(value): value for value in vars(torch).values() if isinstance(value, torch.dtype)}
 
@@ -218,6 +219,11 @@ def is_plain_dense(tensor: Tensor) -> bool:
 def compute_checksum(tensor: Tensor) -> int:
     """A CRC of the shape and the values."""
     return zlib.crc32(view_memory(as_bytes(tensor)), zlib.crc32(str(tuple(tensor.shape)).encode()))
+
+
+def compute_spot_checksum(tensor: Tensor) -> int:
+    """A checksum of evenly spread elements: to read all frozen weights at each sync point could take minutes."""
+    return compute_checksum(tensor.detach().flatten()[:: 1 + tensor.numel() // _SPOT_ELEMENTS])
 
 
 def saved_name(name: str) -> str:

@@ -160,12 +160,12 @@ class EpochRecorder:
         self._steps += 1
         self.total_steps += 1
 
-    def record_refused(self, worker: int, samples: int) -> None:
+    def record_refused(self, worker: int, samples: int, counts: bool = True) -> None:
         """Count an update of `worker` that was not applied because it, or its sum with others, was not finite.
 
-        Its loss and metrics are ignored.
+        Its loss and metrics are ignored. Of the parts of one batch, only one `counts` as an update.
         """
-        self._totals_by_worker[worker].refused += 1
+        self._totals_by_worker[worker].refused += counts
         self._unapplied["refused_samples"] += samples
 
     def record_skipped(self, worker: int, samples: int) -> None:

@@ -23,7 +23,8 @@ from nnlo.adapter import adapter_of
 from nnlo.comm import tags
 from nnlo.comm.base import Transport, Waitable
 from nnlo.errors import PeerLost
-from nnlo.model.inspect.state import LARGE, keep_attributes
+from nnlo.model.inspect.saved_tensors import LARGE
+from nnlo.model.inspect.step_state import get_step_state
 from nnlo.model.step import eval_mode
 from nnlo.roles.attributes import AttributeFollower
 from nnlo.roles.context import RankContext
@@ -182,7 +183,7 @@ class ValidationHelper:
         exchanged = {slot.name for slot in (*flat.layout.buffers, *flat.layout.counters)}
         unsent = [one for name, one in named_buffers(flat.module).items() if name not in exchanged]
         others = [one for one in unsent if one.numel() < LARGE]
-        with keep_attributes(flat.module, others, is_deep=True):
+        with get_step_state(flat.module).save_for_validation().add_attributes(flat.module, others, is_deep=True):
             yield
         for parameter, data in memory:
             parameter.data = data

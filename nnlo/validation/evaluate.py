@@ -43,11 +43,12 @@ from nnlo.manager.setup.lightning import attach_stand_ins
 from nnlo.manager.setup.loss_rule import needs_whole_batch, read_as_one_batch
 from nnlo.manager.setup.own_model import build_model, place_loss_modules
 from nnlo.manager.setup.probe import StepFacts
-from nnlo.manager.setup.reachable import find_loss_modules
+from nnlo.manager.setup.reachable import find_loss_modules, list_roots
 from nnlo.manager.sharing import lend_model
 from nnlo.manager.weighting import count_classes, has_balanced_weights, resolve_weights, weighted_loss
 from nnlo.model import Loss, ModelPytorch
 from nnlo.model.inspect.state import SavedState
+from nnlo.model.inspect.step_state import StepState, link_step_state
 from nnlo.model.replica import evaluate_on_device, place_model
 from nnlo.model.weight_files import get_trained_names
 from nnlo.model.weighted_loss import LabelWeightedLoss, OutputScale
@@ -198,6 +199,7 @@ class Evaluator:
         module = modules[0] if modules else nn.Module()
         if self._computes:
             loan.enter_context(link_loss_modules(module, find_loss_modules(self.job.loss, [module])))
+            loan.enter_context(link_step_state(StepState(module, list_roots(self.job.loss, module))))
         if len(self._ranks) > 1:
             await lend_model(transport, module, loan)
         return module

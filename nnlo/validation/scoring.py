@@ -31,7 +31,8 @@ from nnlo.model.checks import run_step, with_input_names
 from nnlo.model.global_batch.step_group import GatherCalls
 from nnlo.model.inspect.cross_entropies import TargetRecorder
 from nnlo.model.inspect.kernel_asserts import catch_kernel_asserts
-from nnlo.model.inspect.state import SavedState, has_lazy_tensors, preserve_state
+from nnlo.model.inspect.saved_tensors import has_lazy_tensors
+from nnlo.model.inspect.state import SavedState, preserve_state
 from nnlo.model.labels import first_tensor
 from nnlo.model.precision import refuse_idle_amp
 from nnlo.model.replica import try_on_device

@@ -28,11 +28,12 @@ from nnlo.io_errors import suppress_unless_io_error
 from nnlo.manager.data_probe import has_sample_rows, list_first_rows, read_first_rows, repeat_rows
 from nnlo.manager.setup.division.precision import without_amp, without_tf32
 from nnlo.manager.setup.probe import StepFacts, adapt_to_facts
-from nnlo.manager.setup.reachable import SavedMembers, find_iterator, list_reachable
 from nnlo.model.batch_step import BatchWeight, StepResult
 from nnlo.model.checks import run_step
 from nnlo.model.global_batch.reductions import LossReduction
-from nnlo.model.inspect.state import preserve_state
+from nnlo.model.inspect.reachable import find_iterator
+from nnlo.model.inspect.state import SavedState
+from nnlo.model.inspect.step_state import get_step_state
 from nnlo.model.inspect.trial_modes import WithoutNoise
 from nnlo.model.losses import Loss, is_library_loss
 from nnlo.model.replica import batch_on_device
@@ -78,26 +79,20 @@ def find_summed_scores(
         # In a user's class, reduction="sum" may refer to another axis than that of the samples.
         if loss.reduction is LossReduction.SUM and (loss.step.reduction or is_library_loss(loss.function)):
             return ["loss"]
-    members = list_reachable(job, module) if has_step else []
-    if find_iterator(members):
+    if has_step and find_iterator(get_step_state(module).list_members()):
         return []
-    saved = SavedMembers(members, module)
+    state = SavedState(module, is_sparing=True, is_model_only=not has_step)
     if not gets_outputs:  # micro-batches would be averaged, and so hide a sum
         loss = loss.with_step(replace(loss.step, micro_batching=None))
     loss = without_amp(loss)
 
     def score(positions: list[int]) -> dict[str, float]:
-        try:
-            batch = _repeat_samples(plan, sample, positions, parameter_dtype(module))
-            with saved.guard.undoing():
-                return _score(module, loss, batch)
-        finally:
-            saved.restore()
+        return _score(state, loss, _repeat_samples(plan, sample, positions, parameter_dtype(module)))
 
     most = cutter.most if cutter else plan.source.batch if plan.source else 1
     tolerance = max(_LEAST_TOLERANCE, _EPSILONS * torch.finfo(parameter_dtype(module)).eps)
     # A step may need a full batch, or fail on repeated samples.
-    with suppress_unless_io_error(job.config.scored_set.flag), warnings.catch_warnings(action="ignore"):
+    with state, suppress_unless_io_error(job.config.scored_set.flag), warnings.catch_warnings(action="ignore"):
         if (source := plan.source) and source.samples and source.sample_bytes and not sample.bytes_per_sample:
             sample = read_first_rows(source.data, source.samples)  # an evaluation keeps no rows of files
         return _list_sums(score, max(1, min(_MOST_ADDED, most // 3)), tolerance)
@@ -133,8 +128,9 @@ def _repeat_samples(plan: ValidationDataPlan, sample: ProbeBatch, positions: lis
     return make_batch(source.data, *split_batch(collated), dtype, len(positions))
 
 
-def _score(module: nn.Module, loss: Loss, batch: Batch) -> dict[str, float]:
-    with isolated_rng(0), preserve_state(module, is_sparing=True), eval_mode(module), without_tf32():
+def _score(state: SavedState, loss: Loss, batch: Batch) -> dict[str, float]:
+    module = state.module
+    with isolated_rng(0), state.undoing(locks_arrays=True), eval_mode(module), without_tf32():
         x, y = batch_on_device(batch, module)
         with WithoutNoise():
             result = run_step(module, x, y, loss, validates=True, samples=batch.samples)

@@ -1,6 +1,7 @@
 """Gives a rank 0 that does not train what no update carries: the first worker's extra state, and its new buffers.
 
-The extra state includes the plain attributes in which training keeps state (`tensors/attributes.py`).
+The extra state includes the plain attributes in which training keeps state (`tensors/attributes.py`). The step's
+other variables, such as a teacher, go the same way (`model/inspect/step_state.py`).
 A buffer is *new* if training has created or resized it. Caches (`persistent=False`) and sparse buffers do not count.
 With split batches, rank 0 also gets the tensors that the set-up has taken for constants, once they have changed. A
 model with any constant makes the offer, since a look at the constants after each update would take too long.
@@ -33,6 +34,7 @@ from nnlo.comm.messages import Header, Kind
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.errors import PeerLost
 from nnlo.logs import LOG
+from nnlo.model.inspect.step_state import SHARED_KEY, get_step_state
 from nnlo.model.local_state import decode_tensors, encode_tensors
 from nnlo.roles.context import IdleWait, RankContext
 from nnlo.storage.blob_channel import BlobChannel, Timeout
@@ -40,11 +42,10 @@ from nnlo.storage.serialize import SerializedTree, Tree, deserialize, serialize
 from nnlo.tensors.attributes import has_constant_attributes
 from nnlo.tensors.extra_state import EXTRA_KEY
 from nnlo.tensors.flat import HEADER_BYTES
-from nnlo.tensors.loss_modules import get_loss_modules
 from nnlo.tensors.module_state import describe_entry, encode_extra, read_extra
 from nnlo.tensors.named import (
     are_identical,
-    compute_checksum,
+    compute_spot_checksum,
     list_persistent_buffers,
     named_owners,
     named_tensors,
@@ -52,8 +53,6 @@ from nnlo.tensors.named import (
 )
 from nnlo.torch_compat import non_persistent_buffers, own_buffers
 from nnlo.training.plan.job_plan import JobPlan
-
-_SPOT_ELEMENTS = 4096
 
 
 def _find_giver(transport: Transport, job: JobPlan) -> int | None:
@@ -68,11 +67,6 @@ def _list_constants(job: JobPlan, context: RankContext) -> list[str]:
     return context.local_state.list_constants() if job.splits_batches else []
 
 
-def _compute_spot_checksum(tensor: Tensor) -> int:
-    """A checksum of evenly spread elements: to read all frozen weights at each sync point could take minutes."""
-    return compute_checksum(tensor.detach().flatten()[:: 1 + tensor.numel() // _SPOT_ELEMENTS])
-
-
 class StateReader:
     """Finds the extra state and the constants that have changed in a worker's model, and the new buffers.
 
@@ -85,8 +79,9 @@ class StateReader:
 
     def __init__(self, module: nn.Module, constants: Collection[str]) -> None:
         self._module = module
+        self._variables = get_step_state(module)
         tensors = named_tensors(module)
-        self._checksums = {name: _compute_spot_checksum(tensors[name]) for name in constants}
+        self._checksums = {name: compute_spot_checksum(tensors[name]) for name in constants}
         self._changed_constants: set[str] = set()
         self._first_extra = {name: describe_entry(value) for name, value in read_extra(module).items()}
         self._changed_extra: set[str] = set()
@@ -111,13 +106,13 @@ class StateReader:
     def _find_changed_constants(self) -> dict[str, Tensor]:
         tensors = named_tensors(self._module) if self._checksums else {}
         for name in self._checksums.keys() & tensors.keys():
-            if _compute_spot_checksum(tensors[name]) != self._checksums[name]:
+            if compute_spot_checksum(tensors[name]) != self._checksums[name]:
                 self._changed_constants.add(name)
         return {name: tensor for name, tensor in tensors.items() if name in self._changed_constants}
 
     def read(self) -> Tree:
         """The state, in the form of `LocalState.state_dict`; empty if nothing has changed."""
-        with get_loss_modules(self._module).turn.take():  # on the virtual clock, rank 0 calls this
+        with self._variables.turn.take():  # on the virtual clock, rank 0 calls this
             state = encode_tensors(self._find_changed_constants() | self.find_new_buffers())
             extra = read_extra(self._module)
             for name in extra.keys() - self._changed_extra:
@@ -125,7 +120,7 @@ class StateReader:
                     self._changed_extra.add(name)
             if changed := {name: value for name, value in extra.items() if name in self._changed_extra}:
                 state[EXTRA_KEY] = encode_extra(changed)
-            return state
+            return state | self._variables.encode_shared()
 
 
 class StateGiver:
@@ -136,7 +131,9 @@ class StateGiver:
         self._module = context.module
         constants = _list_constants(job, context)
         self._reader = StateReader(context.module, constants)
-        self._has_constants = bool(constants) or (job.splits_batches and has_constant_attributes(context.module))
+        variables = get_step_state(context.module)
+        may_change = has_constant_attributes(context.module) or variables.watches_networks
+        self._offers_at_once = bool(constants) or variables.has_shared or (job.splits_batches and may_change)
         self._requests = transport.channel(transport.peers[tags.MASTER], tags.STATE_REQUESTS, HEADER_BYTES)
         self._has_offered = False
 
@@ -150,7 +147,7 @@ class StateGiver:
 
     async def offer_if_needed(self) -> None:
         """Offer the state, once the model has any. Call this after each update is computed, and before it is sent."""
-        if self._has_offered or not (self._has_constants or self._has_extra_state or self._reader.find_new_buffers()):
+        if self._has_offered or not (self._offers_at_once or self._has_extra_state or self._reader.find_new_buffers()):
             return
         self._has_offered = True
         self._requests.post_recv()
@@ -206,7 +203,8 @@ class StateReceiver:
             self._requests.post_recv()
         if context.restored and context.restored.has_local_state():  # for a sync point before the first update
             saved = context.restored.read_local_state()
-            names = {EXTRA_KEY, *list_persistent_buffers(self._module), *map(saved_name, _list_constants(job, context))}
+            names = {EXTRA_KEY, SHARED_KEY, *list_persistent_buffers(self._module)}
+            names.update(map(saved_name, _list_constants(job, context)))
             self.load({name: value for name, value in saved.items() if name in names})
 
     async def fetch(self) -> None:

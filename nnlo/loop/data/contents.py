@@ -17,7 +17,7 @@ from torch.utils.data import ConcatDataset, Dataset
 from torch.utils.weak import WeakIdRef
 
 from nnlo.data.datasets.order_digest import fingerprint
-from nnlo.model.inspect.state import read_version
+from nnlo.model.inspect.saved_tensors import read_version
 from nnlo.model.inspect.walker import SCALARS, list_members, list_slots, walk
 from nnlo.tensors.named import compute_checksum
 

@@ -18,7 +18,8 @@ from nnlo.loop.optimizers import OptimizerLink
 from nnlo.loop.roles.step_log import StepLogWriter
 from nnlo.loop.state import LoopState
 from nnlo.model.metric_sums import update_weight
-from nnlo.roles.compute.engine import BatchHook, ComputeResult, GradientEngine
+from nnlo.roles.compute.attempt import BatchHook
+from nnlo.roles.compute.engine import ComputeResult, GradientEngine
 from nnlo.roles.compute.prefetch import Prefetcher
 from nnlo.roles.context import RankContext
 from nnlo.roles.heartbeats import HeartbeatSender
@@ -164,7 +165,7 @@ class LoopEngine(GradientEngine):
         span = spans[0] if spans else BatchSpan(0, 0, 0)
         result = self.update = ComputeResult(span.epoch, span.first)
         self.metric_sums.zero_()
-        self.save_buffers()
+        self.saver.begin_update()
         self._check_constants()
         self._used_micro_steps = 0
         while result.count < max_batches and self.activity is not Activity.IDLE:

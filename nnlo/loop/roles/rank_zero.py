@@ -77,8 +77,8 @@ class LoopRecorder(EpochRecorder):
         super().record_update(worker, samples, sums, delay, busy_seconds)
         self.arrived[worker] += samples
 
-    def record_refused(self, worker: int, samples: int) -> None:
-        super().record_refused(worker, samples)
+    def record_refused(self, worker: int, samples: int, counts: bool = True) -> None:
+        super().record_refused(worker, samples, counts)
         self.arrived[worker] += samples
 
     def record_skipped(self, worker: int, samples: int) -> None:

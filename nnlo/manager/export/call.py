@@ -19,7 +19,6 @@ from torch import nn
 from nnlo.data.loader import Batch
 from nnlo.errors import OptionsError
 from nnlo.manager.data_probe import has_sample_rows, repeat_rows
-from nnlo.manager.setup.reachable import SavedMembers, list_reachable
 from nnlo.model.builder import ModelPytorch
 from nnlo.model.inputs import (
     as_positional,
@@ -149,7 +148,6 @@ class _StepWatcher:
         self._state = state
         self._module = state.module
         self._validates = validates
-        self._members = SavedMembers(list_reachable(job, state.module), state.module)
 
     def find_call(self, batch: Batch) -> _Arguments | None:
         """The arguments that the step gives the model for `batch`, without the labels of a loss; None if not known."""
@@ -223,9 +221,8 @@ class _StepWatcher:
             raise _ModelHasRun
 
         with ExitStack() as stack:
-            stack.callback(self._members.restore)
             stack.enter_context(isolated_rng(0))
-            stack.enter_context(self._state.undoing())
+            stack.enter_context(self._state.undoing(locks_arrays=True))
             stack.enter_context(eager_mode())
             stack.enter_context(eval_without_grad(self._module))
             for name, layer in self._module.named_modules():
@@ -237,6 +234,6 @@ class _StepWatcher:
             if is_step:
                 stack.enter_context(nn.Module.register_forward_hook(self._module, stop))
             # A step may need training mode, or more samples.
-            with suppress(Exception), self._members.guard.undoing(), suppress(_ModelHasRun):
+            with suppress(Exception), suppress(_ModelHasRun):
                 result = run()
         return calls, result

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 
@@ -13,11 +13,12 @@ from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_broadca
 from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
 from nnlo.manager.facts import check_facts
-from nnlo.manager.setup.attributes import AttributeFacts
 from nnlo.manager.setup.probe import ModelFacts, StepFacts, adapt_to_facts
-from nnlo.migrations.digests import adopt_earlier_layout
+from nnlo.migrations.digests import adopt_earlier_layout, adopt_frozen_layout
 from nnlo.model import Loss, Metric
 from nnlo.model.batch_step import IGNORED_LABEL, BatchWeight
+from nnlo.model.inspect.step_state import get_step_state
+from nnlo.model.inspect.variables import Trait
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.running_statistics import find_norms
 from nnlo.roles.plan import ExchangePlan
@@ -38,7 +39,7 @@ class Agreement:
     weight_index: int | None  # which of an update's sums is its weight in means; None if that is its number of samples
     layout: Layout  # which parameters and buffers messages carry, and where
     unused: frozenset[str]  # the parameters that have got a gradient on no rank, if they were looked for
-    attributes: AttributeFacts  # the plain attributes in which training keeps state on any rank
+    calls_gather: bool  # whether the training step calls `nnlo.gather` on any rank
     changing_in_loss: tuple[str, ...]  # the buffers and the attributes of loss modules that training changes
 
 
@@ -50,27 +51,38 @@ async def agree(
     facts: ModelFacts,
     shares_loss: bool = False,
 ) -> Agreement:
-    """Merge all ranks' `facts` about the model into one objective and one message layout.
+    """Merge all ranks' `facts` about the model into one objective, one message layout and its `StepState`.
 
     Every rank must call this. It does not run the model. With `shares_loss`, rank 0 and the only worker use the very
     same buffers of the loss modules, so no message carries these. Raises OptionsError on every rank.
     """
     own = [step and asdict(step) for step in (facts.training, facts.validation)]
-    own_names = [*facts.attributes, filter(is_of_loss, facts.changes.changing)]
-    gathered = await all_gather_object(transport, [*own, *map(list, own_names)])
-    training_steps, validation_steps, *names = zip(*gathered, strict=True)
+    own_traits = {name: traits.value for name, traits in facts.variables.items()}
+    own_buffers = list(filter(is_of_loss, facts.changes.changing))
+    gathered = await all_gather_object(transport, [*own, own_traits, own_buffers, facts.draws_globally])
+    training_steps, validation_steps, traits, loss_buffers, draws = zip(*gathered, strict=True)
     training = [StepFacts(**step) for step in training_steps if step]
     validation = [StepFacts(**step) for step in validation_steps if step]
-    learnt, of_worker, changed, loss_buffers = (set().union(*by_rank) for by_rank in names)
-    changing_in_loss = tuple(sorted(filter(is_of_loss, learnt | of_worker | loss_buffers)))
+    variables = get_step_state(module)
+    variables.follow(_merge_traits(traits))
+    variables.draws_globally = any(draws)
+    changing_in_loss = tuple(sorted(set(filter(is_of_loss, variables.traits)).union(*loss_buffers)))
     job = await run_on_all(transport, partial(_adapt_to_all, job, training, validation))
     layout = await _agree_on_layout(transport, job, plan, module, facts, shares_loss)
     layout = replace(layout, keeps_addresses=may_replay_graphs(module))
     if await _follows_batches(transport, job):
         layout = replace(layout, norms=tuple(slots for _, slots in find_norms(module, layout)))
     unused = frozenset.intersection(*[frozenset(step.unused) for step in training] or [frozenset()])
-    attributes = AttributeFacts(learnt, of_worker, changed)
-    return Agreement(job.loss, job.metrics, job.weight_index, layout, unused, attributes, changing_in_loss)
+    calls_gather = any(step.calls_gather for step in training)
+    return Agreement(job.loss, job.metrics, job.weight_index, layout, unused, calls_gather, changing_in_loss)
+
+
+def _merge_traits(by_rank: Sequence[Mapping[str, int]]) -> dict[str, Trait]:
+    merged: dict[str, Trait] = {}
+    for own in by_rank:
+        for name, traits in own.items():
+            merged[name] = merged.get(name, Trait.NONE) | Trait(traits)
+    return merged
 
 
 async def _follows_batches(transport: Transport, job: JobPlan) -> bool:
@@ -128,6 +140,11 @@ async def _merge_changes(
     return StateChanges(changing, exact, mutated, sends_mutations)
 
 
+def _list_frozen_by_step(module: nn.Module) -> list[nn.Parameter]:
+    """The parameters that a first step freezes."""
+    return [flag.table.owner for flag in get_step_state(module).select(lambda traits: Trait.TRAINABLE in traits)]
+
+
 async def _agree_on_layout(
     transport: Transport, job: JobPlan, plan: ExchangePlan, module: nn.Module, facts: ModelFacts, shares_loss: bool
 ) -> Layout:
@@ -139,6 +156,8 @@ async def _agree_on_layout(
     """
     changes = await _merge_changes(transport, job, plan, module, facts.changes, shares_loss)
     layout = await run_on_all(transport, partial(Layout.of, module, changes))
+    if job.earlier.stored_digest and job.earlier.stored_digest != layout.digest:
+        layout = adopt_frozen_layout(module, changes, layout, job.earlier.stored_digest, _list_frozen_by_step(module))
     if job.stored_shapes == layout.shapes_digest:  # a constant that differs has changed, and the workers have saved it
         layout = replace(layout, earlier_digest=job.earlier.stored_digest)
     elif job.earlier.stored_digest and job.earlier.stored_digest != layout.digest:

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from nnlo.data.base import Data
 from nnlo.data.loader import Batch, GeneratorLoader, mix_seed
-from nnlo.model.inspect.state import keep_contents
+from nnlo.model.inspect.snapshot import Snapshot
 from nnlo.model.inspect.walker import is_holder, list_members, walk
 from nnlo.open_loop import find_unfinished_loop
 from nnlo.runtime.accelerator import global_generators
@@ -74,7 +74,7 @@ def keep_stream_state(stream: Any) -> Iterator[None]:
     parts = [member.value for member in walk({"stream": stream}, _list_parts)]
     attributes = [getattr(part, "__dict__", None) for part in parts if is_holder(part) or isinstance(part, DataLoader)]
     containers = [part for part in (*parts, *attributes) if type(part) in (list, set, dict)]
-    with keep_contents(containers), HeldStates(find_generators({"stream": stream}).values()):
+    with Snapshot().add_contents(containers), HeldStates(find_generators({"stream": stream}).values()):
         yield
 
 

@@ -42,23 +42,32 @@ from nnlo.manager.data_probe import has_sample_rows
 from nnlo.manager.facts import check_facts
 from nnlo.manager.setup.division.loss_inputs import LossFindings, gathers_itself, observe_labels
 from nnlo.manager.setup.division.samples import TRYING_WORKERS, TrialSamples, count_global_batch
-from nnlo.manager.setup.division.trial import OTHER_LOSS, READS_MORE, SINGLE_SAMPLE, PartsVerdict, Relation, try_parts
+from nnlo.manager.setup.division.trial import (
+    OTHER_LOSS,
+    READS_MORE,
+    SINGLE_SAMPLE,
+    PartsVerdict,
+    Relation,
+    follow_changes,
+    try_parts,
+)
 from nnlo.manager.setup.norms import find_whole_micro_batch
 from nnlo.manager.setup.probe import StepFacts
-from nnlo.manager.setup.reachable import list_generators, list_reachable
 from nnlo.manager.setup.step_kinds import list_fixes_for_pausing
+from nnlo.manager.setup.variables.plan import find_obstacle
 from nnlo.manager.setup.whole import compute_whole
 from nnlo.model.batch_step import BatchStep, BatchWeight
 from nnlo.model.global_batch.gathered_loss import Division, LossRule
 from nnlo.model.global_batch.reductions import LossReduction
+from nnlo.model.inspect.reachable import list_generators
 from nnlo.model.inspect.state import SavedState
+from nnlo.model.inspect.step_state import get_step_state
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.scores.pairing import Pairing
 from nnlo.model.sync_norm.layers import list_norms
 from nnlo.observer import Feature, Observer
 from nnlo.roles.compute.loss_joiner import FOR_MEAN, FOR_TOKENS
 from nnlo.roles.plan import ExchangePlan
-from nnlo.tensors.attributes import ATTRIBUTE_PREFIX
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.loss_modules import is_of_loss
 from nnlo.tensors.named import parameter_dtype
@@ -106,12 +115,13 @@ async def choose_loss_rule(
     state: SavedState,
     data: TrainingDataPlan,
     facts: StepFacts | None,
+    calls_gather: bool,
 ) -> JobPlan:
     """Decide which samples the loss sees, and whether batches have to be collated or computed whole.
 
     Every rank must call this, once the ranks have agreed on the loss and the `layout`. It may run the step on a few
-    samples. `facts` are what this rank has found of the training step; None if it does not train. Raises OptionsError
-    on every rank.
+    samples. `facts` are what this rank has found of the training step; None if it does not train. `calls_gather` is
+    whether the step does so on any rank. Raises OptionsError on every rank.
     """
     if job.gather_loss is False and _divides(job):
         job = job.add(division=Division())
@@ -119,6 +129,8 @@ async def choose_loss_rule(
         return job
     if job.division and job.division.collates_whole and _can_collate_whole(job):
         job = job.add(collates_whole=True)
+    if job.gather_loss is not False and not job.whole_reason and _can_compute_whole(job, state):
+        job = job.add(whole_reason=find_obstacle(job, state.module, data, calls_gather))
     compare = partial(_compare_parts, transport, state, data, facts, layout)
     choose = partial(_choose_gathering, transport, state, data, facts, compare)
     gathering, verdict = await choose(job)
@@ -139,7 +151,8 @@ async def choose_loss_rule(
     conclude = partial(_conclude, gathering, verdict, collates_whole, state, warns=transport.rank == 0)
     job = await run_on_all(transport, conclude)
     signatures = tuple(signature for _, signature in verdict.forms)
-    job = job.add(loss_signatures=signatures, step_variables=tuple(verdict.variables))
+    job = job.add(loss_signatures=signatures)
+    follow_changes(state.module, verdict)
     if _divides(job) and job.algorithm.sync_every == 1:  # else an update has several batches
         job = job.with_step(summed_numbers=tuple(verdict.summed_numbers))
     rule = job.loss_rule
@@ -280,7 +293,8 @@ async def _compare_parts(
         chooses_samples=not verdict.is_fault and any(one.chooses_samples for one in verdicts),
         summed_numbers=sorted({name for one in verdicts for name in one.summed_numbers}),
         forms=[form for one in verdicts for form in one.forms],
-        variables=sorted({path for one in verdicts for path in one.variables}),
+        variables=[variable for one in verdicts for variable in one.variables],
+        draws_globally=any(one.draws_globally for one in verdicts),
         obstacle=next((one.obstacle for one in verdicts if one.obstacle), ""),
         has_joined=any(one.has_joined for one in verdicts),
     )
@@ -378,10 +392,11 @@ def _describe_fault(gathering: _Gathering, verdict: PartsVerdict, loss_cure: str
             f"the iterator {verdict.detail} keeps nnlo from comparing a batch with its parts: put its items into the "
             "batches, or give --no-gather-loss if the loss is a mean over samples"
         )
-    if verdict.relation is Relation.BUFFER and verdict.detail.startswith(ATTRIBUTE_PREFIX):
+    if verdict.relation is Relation.VARIABLE:
+        kind = "variable" if verdict.detail.startswith(("step.", "loss.")) else "attribute"
         return (
-            f"the attribute '{verdict.detail.removeprefix(ATTRIBUTE_PREFIX)}' depends on which samples are computed "
-            "together: compute it from nnlo.gather(x), or register it as a buffer if the workers' mean is right"
+            f"the {kind} '{verdict.detail}' depends on which samples are computed together: compute it from "
+            "nnlo.gather(x), or register it as a buffer if the workers' mean is right"
         )
     if verdict.relation is Relation.BUFFER and is_of_loss(verdict.detail):
         cure = loss_cure or _IN_FORWARD
@@ -476,7 +491,8 @@ def _inspect_loss(job: JobPlan, state: SavedState, data: TrainingDataPlan, facts
     batch = data.sample.to_batch(parameter_dtype(module))
     can_repeat = job.data.is_full_batch and has_sample_rows(batch)
     if can_repeat:  # two forward passes are safe without BatchNorm and private generators
-        can_repeat = not (list_norms(module, includes_plain=True) or list_generators(list_reachable(job, module)))
+        members = get_step_state(module).list_members()
+        can_repeat = not (list_norms(module, includes_plain=True) or list_generators(members))
     findings = LossFindings(
         is_no_mean=job.loss.reduction in (LossReduction.SUM, LossReduction.SEVERAL_MEANS),
         doubt=doubt,

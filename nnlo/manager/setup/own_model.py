@@ -27,11 +27,13 @@ from nnlo.errors import OptionsError, PeerLost
 from nnlo.manager.data_probe import read_first_batch
 from nnlo.manager.data_setup import unsharded_copy
 from nnlo.manager.setup.probe import run_forward, run_loss
-from nnlo.manager.setup.reachable import find_loss_modules
+from nnlo.manager.setup.reachable import find_loss_modules, list_roots
 from nnlo.model import user_code
 from nnlo.model.inspect.attributes import list_attributes, list_plain_tensors
 from nnlo.model.inspect.old_views import list_tensor_values
-from nnlo.model.inspect.state import has_lazy_tensors, initialize_lazy_modules, preserve_state
+from nnlo.model.inspect.saved_tensors import has_lazy_tensors
+from nnlo.model.inspect.state import initialize_lazy_modules, preserve_state
+from nnlo.model.inspect.step_state import StepState, link_step_state
 from nnlo.model.local_state import LocalState
 from nnlo.model.losses import Loss
 from nnlo.model.replica import place_model
@@ -249,7 +251,7 @@ async def collect_local_state(transport: Transport, state: LocalState) -> bool:
 def borrow_loss_modules(
     transport: Transport, job: JobPlan, module: nn.Module, loan: ExitStack, turn: LossTurn | None = None
 ) -> Loss:
-    """Link the loss modules to a rank's model; returns the loss that has them.
+    """Link the loss modules and a `StepState` to a rank's model; returns the loss that has them.
 
     Closing `loan` gives them back, with their new values, on the devices that they came from. A virtual rank beside
     rank 0, which runs within a `turn`, gets state of its own.
@@ -268,6 +270,7 @@ def borrow_loss_modules(
             if any(owner is other for other in given.owners.values()):
                 _separate_state(owner, turn)
     loan.enter_context(link_loss_modules(module, modules))
+    loan.enter_context(link_step_state(StepState(module, list_roots(loss, module), models[1:], turn)))
     for root in modules.roots.values():
         loan.callback(BorrowedModel(root).give_back)
     return loss

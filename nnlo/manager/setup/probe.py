@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sized
+from collections.abc import Callable, Collection, Mapping, Sized
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -14,9 +14,9 @@ from nnlo.data.loader import Batch, take_samples
 from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
 from nnlo.manager.data_probe import SAMPLE_ROWS, add_data_hint, has_sample_rows, repeat_rows
-from nnlo.manager.setup.attributes import AttributeFacts, AttributeSnapshot, sort_attributes
 from nnlo.manager.setup.division.precision import without_amp
 from nnlo.manager.setup.non_finite import replace_spoiling_values
+from nnlo.manager.setup.variables.sorting import sort_variables
 from nnlo.model import GradientStep, Loss, Metric, check_amp
 from nnlo.model.batch_step import IGNORED_LABEL, BatchStep, BatchWeight, StepResult
 from nnlo.model.checks import (
@@ -40,7 +40,9 @@ from nnlo.model.inspect.batch_hooks import has_batch_hooks
 from nnlo.model.inspect.cross_entropies import TargetRecorder
 from nnlo.model.inspect.feature_calls import watch_feature_calls
 from nnlo.model.inspect.state import SavedState, find_state_changes
+from nnlo.model.inspect.step_state import get_step_state
 from nnlo.model.inspect.trial_modes import differentiable_rnns
+from nnlo.model.inspect.variables import Marks, Trait, Variable
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.metrics import batch_metrics, make_lenient, read_as_tokens
 from nnlo.model.own_loss import find_label_name, find_loss_weight, may_give_loss
@@ -134,14 +136,16 @@ class ModelFacts:
         training: The facts of the training step; None on a rank that has not run it.
         validation: The facts of the validation step; None on a rank that has not run it.
         earlier_changes: What releases up to 0.12.0 took for `changes`, if the first samples spoil the loss.
-        attributes: The plain attributes in which training keeps state.
+        variables: The traits of the variables that a training step changes, by their names.
+        draws_globally: Whether it draws from the global generator of NumPy or Python.
     """
 
     changes: StateChanges
     training: StepFacts | None = StepFacts()
     validation: StepFacts | None = None
     earlier_changes: StateChanges | None = None
-    attributes: AttributeFacts = field(default_factory=AttributeFacts)
+    variables: Mapping[str, Trait] = field(default_factory=dict)
+    draws_globally: bool = False
 
 
 #: The facts of a rank that neither trains nor validates.
@@ -218,21 +222,21 @@ def _probe_samples(job: JobPlan, state: SavedState, sample: ProbeBatch, loss: Lo
     module = state.module
     batches = list_trial_batches(sample, module)
     found: list[StepFacts] = []
-    changes_attributes = False
-
-    def run_again(batch: Batch, validates: bool = False) -> None:
-        result = run_step(module, *batch_on_device(batch, module), loss, validates)
-        if get_loss_modules(module).roots:
-            loss.of(result)
+    variables = get_step_state(module)
+    changed: list[Variable] = []
+    draws_globally = False
 
     def run_pass(batch: Batch) -> None:
-        nonlocal changes_attributes
+        nonlocal draws_globally
         if found:
-            run_again(batch)
+            result = run_step(module, *batch_on_device(batch, module), loss)
+            if get_loss_modules(module).roots:
+                loss.of(result)
         else:
-            before = AttributeSnapshot(module)
+            marks, undrawn = Marks(variables.list_variables()), fingerprint_rng()[1:]
             found.append(_try_training(job, module, batch, loss, finds_unused))
-            changes_attributes = AttributeSnapshot(module).differs_from(before)
+            changed.extend(marks.find_changed(variables.list_variables(), state.list_written_others()))
+            draws_globally = fingerprint_rng()[1:] != undrawn
 
     if finds_unused:
         batches = batches[-1:]
@@ -240,10 +244,7 @@ def _probe_samples(job: JobPlan, state: SavedState, sample: ProbeBatch, loss: Lo
         changes = find_state_changes(state, partial(run_pass, batch))
         if found:
             break
-    attributes = AttributeFacts()
-    if changes_attributes:
-        with suppress(OptionsError):  # a second pass may need the backward pass of the first
-            attributes = sort_attributes(state, run_again, batch)
+    traits = sort_variables(state, loss, batch, changed)
     needs_autocast = False
     if job.amp is not None and not isinstance(loss.step.training, TrialStep):
         needs_autocast = not _runs_without_amp(state, loss, batch)
@@ -254,7 +255,8 @@ def _probe_samples(job: JobPlan, state: SavedState, sample: ProbeBatch, loss: Lo
             found.append(_try_training(job, module, batch, loss, finds_unused, needs_gradient=not found))
     unused = [name for name in found[0].unused if name in found[-1].unused]
     facts = _with_threshold(found[0], state, loss, batch, validates=False)
-    return ModelFacts(changes, replace(facts, unused=unused, needs_autocast=needs_autocast), attributes=attributes)
+    facts = replace(facts, unused=unused, needs_autocast=needs_autocast)
+    return ModelFacts(changes, facts, variables=traits, draws_globally=draws_globally)
 
 
 def _runs_without_amp(state: SavedState, loss: Loss, batch: Batch) -> bool:

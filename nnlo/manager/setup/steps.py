@@ -42,7 +42,6 @@ from nnlo.manager.provenance import (
 from nnlo.manager.schedule_check import check_shards, count_epoch_steps
 from nnlo.manager.session import ReadyRank, Session, Start, TrainingResult, try_schedulers
 from nnlo.manager.setup.agree import agree
-from nnlo.manager.setup.attributes import follow_state
 from nnlo.manager.setup.batch_cut import prepare_shares, prepare_sizes
 from nnlo.manager.setup.division.late import plan_late_trial
 from nnlo.manager.setup.generator_setup import follow_torch_group
@@ -57,21 +56,24 @@ from nnlo.manager.setup.own_model import (
     shape_and_place,
 )
 from nnlo.manager.setup.probe import refuse_unused_methods
+from nnlo.manager.setup.reachable import list_roots
 from nnlo.manager.setup.scale import fit_scale, warn_of_few_batches
 from nnlo.manager.setup.schedulers import adopt_schedulers, settle_intervals
 from nnlo.manager.setup.step_kinds import plan_steps
 from nnlo.manager.setup.training_master import MasterCannotTrain, offer_master
+from nnlo.manager.setup.variables.late import plan_late_check
+from nnlo.manager.setup.variables.plan import follow_state
 from nnlo.manager.setup.whole import apply_whole, follow_data, watch_batch_axis
 from nnlo.manager.weighting import resolve_weights
 from nnlo.model.inspect.old_views import OldViews
 from nnlo.model.inspect.state import SavedState
+from nnlo.model.inspect.step_state import get_step_state
 from nnlo.observer import Observer
 from nnlo.roles.context import RankContext
 from nnlo.roles.peers.route import choose_route
 from nnlo.roles.server.early_parts import segment_exchanges
 from nnlo.roles.shards.partition import plan_slices, without_model
 from nnlo.storage.io.weights import select_saved_tensors
-from nnlo.tensors.attributes import follow_attributes
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.loss_modules import LossTurn
 from nnlo.topology import Role
@@ -210,6 +212,7 @@ async def set_up(
 
     # 5. Try the step on a few samples, agree on what it changes, and decide how the workers divide a batch.
     if is_fit:
+        get_step_state(module).roots = list_roots(job.loss, module)  # the loss may be a copy by now
         with SavedState(module) as state:
             with if_slow("trying the model on a few samples"), watch_batch_axis(job, module, train_data) as axes:
                 facts = await preflight.probe(transport, job, state, train_data, val_data, old_views)
@@ -219,11 +222,11 @@ async def set_up(
                 has_hooks = CallbackList(session.reporting.callbacks).may_change_training
                 is_alone = transport.shares_process and transport.size == 2
                 agreement = await agree(transport, job, protocol, module, facts, shares_loss=is_alone and has_hooks)
-                follow_attributes(module, agreement.attributes.state)  # which the comparison with the parts reads
                 job = job.add(loss=agreement.loss, metrics=agreement.metrics)
                 job = job.add(changing_in_loss=agreement.changing_in_loss)
-                # loss_rule, division, collates_whole, whole_reason, loss, loss_signatures, step_variables
-                job = await choose_loss_rule(transport, job, agreement.layout, state, train_data, facts.training)
+                # loss_rule, division, collates_whole, whole_reason, loss, loss_signatures
+                found = (facts.training, agreement.calls_gather)
+                job = await choose_loss_rule(transport, job, agreement.layout, state, train_data, *found)
                 if job.needs_all_samples:
                     samples = max(train_data.samples, (val_data and val_data.samples) or 0)
                     job = read_as_one_batch(job, samples)  # data, val_data
@@ -247,8 +250,7 @@ async def set_up(
         job = job.add(whole_reason=whole_reason)
         job = job.add(loss_rule=apply_whole(job, train_data, warns=rank == 0))
         if is_fit:
-            is_one_worker = bool(job.whole_reason) or job.topology.workers == job.topology.processes == 1
-            follow_state(module, agreement.attributes, is_one_worker)
+            follow_state(job, module, agreement.layout)
         plan = await preflight.complete_plan(transport, job, protocol, agreement.weight_index, syncs_norms)
         preflight.seed_rank(transport, job)
         context = RankContext(plan=plan, train_data=train_data, val_data=val_data, device=torch.device(device))
@@ -326,6 +328,7 @@ async def set_up(
 
     if is_fit and facts.training:
         context = context.add(late_trial=plan_late_trial(job, context, facts.training))
+        context = context.add(late_check=plan_late_check(job, context))
 
     # 14. A custom loop connects rank 0 with the workers' scripts, and restores the scripts from the checkpoint.
     context = await job.kind.connect(transport, job, context)

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from nnlo.model.inspect.state import LARGE, has_escaped, read_version
+from nnlo.model.inspect.saved_tensors import LARGE, has_escaped, read_version
 from nnlo.model.inspect.walker import CONTAINERS, count_items, list_members, walk
 from nnlo.tensors.hooks import list_users_hooks
 from nnlo.tensors.loss_modules import is_of_loss

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import inspect
 import operator
-import random
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -20,7 +19,8 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.data import Dataset
 
-from nnlo.model.inspect.state import has_escaped
+from nnlo.model.inspect.generators import get_state, is_generator, set_state
+from nnlo.model.inspect.saved_tensors import has_escaped
 from nnlo.model.inspect.walker import is_holder, is_writer, iterate_items, list_members, list_slots, refill, walk
 from nnlo.tensors.named import as_bytes
 
@@ -77,14 +77,8 @@ class ObjectState:
                 self._undo.append(partial(value.requires_grad_, value.requires_grad))
             if value.requires_grad or not isinstance(value, nn.Parameter):  # frozen weights do not change
                 self._undo.append(partial(_restore_tensor, value, value.detach().to("cpu", copy=True)))
-        elif isinstance(value, torch.Generator):
-            self._undo.append(partial(value.set_state, value.get_state()))
-        elif isinstance(value, np.random.Generator):
-            self._undo.append(partial(setattr, value.bit_generator, "state", value.bit_generator.state))
-        elif isinstance(value, random.Random) and not isinstance(value, random.SystemRandom):
-            self._undo.append(partial(value.setstate, value.getstate()))
-        elif isinstance(value, np.random.RandomState):
-            self._undo.append(partial(value.set_state, value.get_state()))
+        elif is_generator(value):
+            self._undo.append(partial(set_state, value, get_state(value)))
         elif type(value) is np.ndarray and value.flags.writeable:
             self._undo.append(partial(np.copyto, value, value.copy()))
         elif isinstance(value, dict):

@@ -101,6 +101,14 @@ def _list_function_variables(function: FunctionType) -> dict[str, Any]:
     return variables
 
 
+def list_named(value: Any) -> list[str]:
+    """The global variables and the attributes that a function of the user's names; none for other values."""
+    function = value.__func__ if isinstance(value, MethodType) else value
+    return (
+        _list_names(function.__code__) if isinstance(function, FunctionType) and is_users(function.__module__) else []
+    )
+
+
 def describe_code(value: Any) -> str:
     """A text with the code of a function, its names, its constants and its defaults; empty for other values."""
     function = value.__func__ if isinstance(value, MethodType) else value
@@ -154,22 +162,46 @@ def find_setting(roots: Mapping[str, Any], path: str) -> tuple[Any, Any, Any]:
 
 def assign_setting(owner: Any, key: Any, old: Any, value: Any) -> None:
     """Give a setting from `find_setting` a value that was read from JSON. A container keeps its type."""
-    if isinstance(owner, MethodType):
-        owner = owner.__func__
     if isinstance(old, tuple) and isinstance(value, list):
         value = tuple(value)
     are_dicts = isinstance(old, dict) and isinstance(value, dict)
     if are_dicts or (isinstance(old, (list, set, deque)) and isinstance(value, list)):
         refill(old, value)
-    elif isinstance(owner, (dict, list)):
-        owner[key] = value
-    elif isinstance(owner, type):
-        setattr(owner, key, value)
-    elif isinstance(owner, FunctionType) and owner.__closure__ and key in owner.__code__.co_freevars:
-        owner.__closure__[owner.__code__.co_freevars.index(key)].cell_contents = value
-    elif isinstance(owner, FunctionType) and key not in vars(owner):
-        owner.__globals__[key] = value
-    elif inspect.ismemberdescriptor(slot := getattr(type(owner), key, None)):
-        slot.__set__(owner, value)
     else:
-        vars(owner)[key] = value
+        table, key = find_place(owner, key)
+        table[key] = value
+
+
+def find_place(owner: Any, key: Any) -> tuple[Any, Any]:
+    """A table, and a key in it, by which the setting `key` of `owner` can be read, assigned and deleted."""
+    if isinstance(owner, MethodType):
+        owner = owner.__func__
+    if isinstance(owner, (dict, list)):
+        return owner, key
+    if isinstance(owner, FunctionType) and owner.__closure__ and key in owner.__code__.co_freevars:
+        return AttributeTable(owner.__closure__[owner.__code__.co_freevars.index(key)]), "cell_contents"
+    if isinstance(owner, FunctionType) and key not in vars(owner):
+        return owner.__globals__, key
+    if isinstance(owner, type) or inspect.ismemberdescriptor(getattr(type(owner), key, None)):
+        return AttributeTable(owner), key
+    return vars(owner), key
+
+
+class AttributeTable:
+    """The attributes of an object that does not keep them in a dict: a class, a cell, a tensor, or one with slots."""
+
+    def __init__(self, owner: Any) -> None:
+        self.owner = owner
+
+    def __getitem__(self, name: str) -> Any:
+        try:
+            return getattr(self.owner, name)
+        except (AttributeError, ValueError):  # the latter for an empty cell
+            raise KeyError(name) from None
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        assign = setattr if isinstance(self.owner, type) else object.__setattr__  # which a frozen dataclass allows
+        assign(self.owner, name, value)
+
+    def __delitem__(self, name: str) -> None:
+        delattr(self.owner, name)

@@ -1,4 +1,4 @@
-"""Switches a model's noise off for a trial pass that may be differentiated, which eval mode does not always allow."""
+"""Readies a model for a trial pass that may be differentiated: without noise, and without weights that hide a term."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from nnlo.runtime.accelerator import global_generators
+from nnlo.runtime.rng import isolated_rng
 
 #: The functions that drop elements, with the position and the name of the probability among their arguments.
 _DROPOUTS: dict[Any, tuple[int, str]] = {
@@ -24,6 +25,8 @@ _UNIFORM = 0.6
 _NORMAL = 0.5
 #: Further draws are real, since a loop may draw until it gets a number that it likes.
 _MOST_DRAWS = 10_000
+#: The standard deviation of the values that replace weights of zero.
+_FILLING = 0.05
 
 
 @contextmanager
@@ -46,6 +49,20 @@ def switch_off_scripted_dropout(module: nn.Module) -> None:
     for layer in module.modules():
         if isinstance(layer, getattr(torch.jit, "ScriptModule", ())) and "Dropout" in str(layer.original_name):
             layer.training = False
+
+
+@torch.no_grad()
+def change_weights(module: nn.Module, shift: float) -> None:
+    """Fill the trainable weights that are all zero, and change each weight by the share `shift`, always alike."""
+    trainable = [one for one in module.parameters() if one.requires_grad and one.layout is torch.strided]
+    with isolated_rng(0):
+        for weights in trainable:
+            if weights.numel() and not (weights[(0,) * weights.dim()] or weights.any()):
+                weights.normal_(std=_FILLING)
+    if shift:
+        with isolated_rng(0):
+            for weights in trainable:
+                weights.addcmul_(weights, torch.randn_like(weights), value=shift)
 
 
 class WithoutNoise(TorchFunctionMode):

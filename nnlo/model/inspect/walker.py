@@ -37,6 +37,8 @@ SCALARS = (type(None), bool, int, float, str)
 CONTAINERS = (list, tuple, dict, set, deque)
 #: Longer containers and arrays are not compared element by element.
 MOST_ELEMENTS = 256
+#: The items of a longer container are not looked into or copied, since each would be compared after every pass.
+MOST_ITEMS = 4096
 
 
 class Member(NamedTuple):
@@ -124,6 +126,11 @@ def is_holder(value: Any) -> bool:
 def is_users(module: str | None) -> bool:
     """Whether the classes and functions of the Python module of this name are the user's."""
     return str(module).partition(".")[0] not in _LIBRARIES
+
+
+def is_metric(value: Any) -> bool:
+    """Whether a value is a `torchmetrics.Metric`. This does not import torchmetrics."""
+    return isinstance(value, getattr(sys.modules.get("torchmetrics"), "Metric", ()))
 
 
 def is_writer(value: Any) -> bool:

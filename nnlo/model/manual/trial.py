@@ -56,7 +56,7 @@ class TrialStep:
     def __call__(self, module: nn.Module, batch: Any) -> dict[str, Any]:
         before = [(parameter, parameter.requires_grad, parameter.grad) for parameter in module.parameters()]
         frozen = {parameter: name for name, parameter in module.named_parameters() if not parameter.requires_grad}
-        preservation = nullcontext() if torch.is_grad_enabled() else preserve_state(module)
+        preservation = nullcontext() if torch.is_grad_enabled() else preserve_state(module, is_model_only=True)
         recurrence = nullcontext() if module.training else differentiable_rnns(module)  # the step calls backward()
         with preservation, recurrence, torch.enable_grad():
             try:

@@ -9,7 +9,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from nnlo.model.inspect.state import DECLARATION, LARGE, WriteRecorder, list_declared, read_version
+from nnlo.model.inspect.saved_tensors import LARGE, WriteRecorder, read_version
+from nnlo.model.inspect.snapshot import Snapshot
+from nnlo.model.inspect.state import list_declared
+from nnlo.model.inspect.step_state import DECLARATION
+from nnlo.model.inspect.variables import Variable
 from nnlo.model.inspect.walker import SCALARS
 from nnlo.tensors.loss_modules import is_of_loss
 from nnlo.tensors.named import as_bytes, as_real, find_owner, named_tensors, saved_name, view_bytes
@@ -162,6 +166,7 @@ class ModelState:
         names: Returns the tensors of a model that the step may change; None for all.
         warn: Logs a warning; None for no warnings.
         changing: Returns those of these tensors that the step is known to change.
+        variables: Returns the step's variables that are to change once for a batch, such as a count of the steps.
     """
 
     def __init__(
@@ -170,11 +175,15 @@ class ModelState:
         names: Callable[[nn.Module], Collection[str]] | None = None,
         warn: Callable[[str], None] | None = None,
         changing: Callable[[nn.Module], Collection[str]] = list_declared,
+        variables: Callable[[], Sequence[Variable]] = tuple,
     ) -> None:
         self._list_models = list_models
         self._names = names
         self._warn = warn
         self._changing = changing
+        self._variables = variables
+        self._before: Snapshot | None = None  # of these variables
+        self._after_loss: Snapshot | None = None
         self._known: set[tuple[nn.Module, str]] = set()  # the places that earlier batches have changed
         self._watched: list[_Watched] = []
         self._records = False
@@ -190,6 +199,8 @@ class ModelState:
         """Start a batch. With `checks`, the host may wait for a GPU to compare values."""
         self._checks = checks
         self._samples = 0
+        self._before = self._save_variables()
+        self._after_loss = None
         models = self._list_models()
         self._watched = list({one.current: one for model in models for one in self._watch(model)}.values())
         uncopied = [watched for watched in self._watched if watched.before is None]
@@ -202,6 +213,10 @@ class ModelState:
         for watched in uncopied:
             if watched.before is None and self._may_compare(watched) and self._is_suspect(watched):
                 watched.keep_probe()
+
+    def _save_variables(self) -> Snapshot | None:
+        variables = self._variables()
+        return Snapshot().add_variables(variables) if variables else None
 
     def _is_suspect(self, watched: _Watched) -> bool:
         """Trainable parameters are many, and a step seldom writes to them, so only checked batches read them."""
@@ -241,6 +256,8 @@ class ModelState:
     @contextmanager
     def running(self) -> Iterator[None]:
         """A context for one run of the step, which begins with the state from before the batch."""
+        if self._before:
+            self._before.restore()
         for watched in self._watched:
             if watched.mean is not None:
                 watched.restore()
@@ -258,6 +275,7 @@ class ModelState:
     def see_loss(self) -> None:
         """Count what a call of the loss has changed in the loss modules to the latest run of the step."""
         self._look_for_changes([watched for watched in self._watched if watched.is_of_loss])
+        self._after_loss = self._save_variables()  # a later run of the step may not call the loss
 
     def _look_for_changes(self, candidates: Sequence[_Watched]) -> None:
         for watched in [one for one in candidates if one.before is not None or one.is_touched]:
@@ -314,6 +332,9 @@ class ModelState:
         for watched in self._watched:
             if watched.mean is not None:
                 watched.write(watched.mean)
+        if self._after_loss:
+            self._after_loss.restore()
+        self._before = self._after_loss = None
         self._watched = []
 
     def _warn_once(self, text: str) -> None:

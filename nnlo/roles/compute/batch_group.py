@@ -132,6 +132,16 @@ class BatchGroup:
                 self._engine.flat.write_counters(counters.copy_(shared))
         return True
 
+    async def catch_up(self, stats: Sequence[RoundStats], may_have_rested: bool = False) -> None:
+        """After `combine_buffers`, give the ranks whose parts were empty the variables that the step has advanced.
+
+        With `may_have_rested`, a rank that has samples may have had none of the last batch.
+        """
+        samples = [rank.samples for rank in stats]
+        if self._cut and not self._cut.is_whole and any(samples) and (may_have_rested or not all(samples)):
+            own, most = samples[self.ranks.rank], max(samples)
+            await self._engine.catch_up(self.ranks, samples.index(most), own < most if may_have_rested else not own)
+
     async def average(self, gradient: Tensor, weights: Sequence[Any], version: int = 0) -> Tensor:
         """After `combine_buffers`, return the mean of the submitted gradients. `version` counts the steps so far."""
         assert isinstance(self.reducer, Reducer)

@@ -16,12 +16,10 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import numpy as np
-from torch import Tensor
 
 from nnlo.data.loader import Batch
 from nnlo.errors import TrainingError
@@ -42,7 +40,6 @@ from nnlo.model.global_batch.terms.weighing import summarise_result, weigh_resul
 from nnlo.model.losses import Loss
 from nnlo.roles.compute.step_calls import Sequel, StepCalls
 from nnlo.roles.context import RankContext
-from nnlo.tensors.structure import clone_batch, list_arrays
 from nnlo.training.plan.job_plan import JobPlan
 
 _LATE_GATHER = "nnlo.gather() was not called for the first batch: call it in every step"
@@ -134,28 +131,15 @@ class DivisionGuard:
     # A step.
 
     def begin(self, part: Batch) -> None:
-        """Note what the forward pass of `part` may change, so that it can be repeated."""
+        """Say that the forward pass of `part` follows."""
         self._steps += 1
-        self._part = part
-        self._sides = (self._clone(part.x), self._clone(part.y)) if self.trial else (part.x, part.y)
-        self._rewind = self.trial.save_variables() if self.trial else lambda: None
+        self._samples = part.samples
         self.forget()
-
-    def _clone(self, side: Any) -> Any:
-        """A copy of the features or the labels, which a step may change in place. Of the host's, a device gets one."""
-        if self._device.type != "cpu" and all(getattr(array, "is_cpu", True) for array in list_arrays(side)):
-            return side
-        return side.clone() if type(side) is Tensor else clone_batch(side)
 
     def forget(self) -> None:
         """Drop what is known of the last part's loss."""
         self.digest = ANY_DIGEST
         self._weigh = self._started = None
-
-    def rewind(self) -> Batch:
-        """Put the variables and the generators back as they were at `begin`, and return the part as it was."""
-        self._rewind()
-        return replace(self._part, x=self._sides[0], y=self._sides[1])
 
     def defer(self) -> bool:
         """In the place of `compare`, set the `digest`; returns False if a late gather has kept the step from `read`."""
@@ -176,7 +160,7 @@ class DivisionGuard:
 
     def _read_form(self, result: StepResult) -> tuple[StepResult, Form]:
         loss = self._loss.of(result) if result.loss is None else result.loss
-        return result._replace(loss=loss), read_form(loss, self._part.samples, self._may_gather)
+        return result._replace(loss=loss), read_form(loss, self._samples, self._may_gather)
 
     def _summarise_started(self, reads_devices: bool) -> LossSummary:
         assert self._started is not None
@@ -245,15 +229,13 @@ class DivisionGuard:
             self._has_warned |= is_frequent
         raise PartGivenUp
 
-    async def try_form(self, find_fault: Callable[[Batch, FormKeys], str]) -> None:
+    async def try_form(self, find_fault: Callable[[FormKeys], str]) -> None:
         """After `Sequel.TRY`, try the form if it is new to this worker. If the sequel stays, repeat the step."""
         assert self.trial is not None
         fault = ""
         is_right = True
         if form := self._new_form:
-            go_on = self.trial.save_variables()
-            fault = find_fault(self.rewind(), form)
-            go_on()
+            fault = find_fault(form)
             is_right = form.signature in self.trial.signatures
             if not (fault or self.trial.signatures) and self._untried.total() >= _MOST_UNTRIED:
                 fault = _UNTRIED

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from nnlo.model.inspect.state import read_version
+from nnlo.model.inspect.saved_tensors import read_version
 from nnlo.model.running_statistics import BatchEffect, RunningStatistics, Statistics, find_norms
 from nnlo.tensors.flat import FlatModel, count_elements
 

@@ -19,9 +19,11 @@ from nnlo.errors import TrainingError
 from nnlo.model import BatchGradient
 from nnlo.model.global_batch.backflow import Backflow, join_with_gradients, stop_nan
 from nnlo.model.global_batch.step_group import list_warnings, read_part
+from nnlo.model.inspect.snapshot import Snapshot
 from nnlo.model.manual.step import ManualStep
 from nnlo.model.sync_norm.layers import BatchCounts, SyncNorms, list_norms
-from nnlo.roles.compute.engine import BatchHook, GradientEngine
+from nnlo.roles.compute.attempt import BatchHook, Way
+from nnlo.roles.compute.engine import GradientEngine
 from nnlo.roles.compute.loss_joiner import describe_unequal_parts
 from nnlo.roles.compute.step_calls import LOSS_SCALE, WEIGHTS, NormCalls, StepCalls
 from nnlo.roles.compute.step_thread import StepThread
@@ -77,7 +79,6 @@ class PausingEngine(GradientEngine):
         self._syncs_norms = context.plan.syncs_norms
         includes_plain = job.syncs_plain_norms
         self._counts = BatchCounts(list_norms(context.module, includes_plain) if self._syncs_norms else [])
-        self._saved_counts = self._counts.read()
         self._release_model = adapter_of(context.module).release_model
         group = weakref.proxy(self)  # a cycle would hold the engine's memory
         self._norms = SyncNorms(context.module, group, includes_plain) if self._syncs_norms else None
@@ -93,22 +94,19 @@ class PausingEngine(GradientEngine):
             return StepCalls(workers)
         return NormCalls(workers, self._room, self._torch_group, self._device)
 
-    async def compute_part(self, batch: Batch, before: BatchHook, after: BatchHook) -> Batch:
+    async def _attempt(self, batch: Batch, before: BatchHook, after: BatchHook, way: Way) -> None:
         self.step_samples = batch.samples
         self._holds_buckets = False
         if batch.samples:
-            batch = await super().compute_part(batch, before, after)
+            await super()._attempt(batch, before, after, way)
         elif self._follows_batches:
             before(0)
         if self._follows_batches and not self.follows_later:
             await self._wait(self._end_batch)
-        return batch
 
-    async def _replace_part(self, part: Batch) -> Batch:
-        batch = await super()._replace_part(part)
-        self.step_samples = batch.samples
+    async def _give_up_part(self, start: Snapshot, part: Batch, is_first: bool) -> Batch:
         self.calls.has_followers = True
-        return batch
+        return await super()._give_up_part(start, part, is_first)
 
     async def _end_batch(self) -> None:
         """Follow the other workers to the end of a divided batch."""
@@ -127,19 +125,6 @@ class PausingEngine(GradientEngine):
         """Take part in the calls of workers that have more batches in this round."""
         if self._follows_rounds and not self.follows_later:
             await self.calls.follow()
-
-    def save_buffers(self) -> None:
-        super().save_buffers()
-        self._saved_counts = self._counts.read()
-
-    def restore_buffers(self) -> None:
-        super().restore_buffers()
-        self._counts.write(self._saved_counts)
-
-    def restore_buffers_unless(self, is_finite: Tensor) -> None:
-        super().restore_buffers_unless(is_finite)
-        if len(self._saved_counts):
-            self._counts.write(torch.where(is_finite, self._counts.read(), self._saved_counts))
 
     async def _run(self, work: Callable[[], T], samples: int) -> T:
         if samples:

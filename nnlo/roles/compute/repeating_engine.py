@@ -10,7 +10,9 @@ from nnlo.comm.base import Transport
 from nnlo.data.loader import Batch
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import TrainingError
-from nnlo.roles.compute.engine import BatchHook, ComputeResult, GradientEngine
+from nnlo.model.inspect.snapshot import Snapshot
+from nnlo.roles.compute.attempt import BatchHook
+from nnlo.roles.compute.engine import ComputeResult, GradientEngine
 from nnlo.tensors.structure import clone_batch, list_arrays
 from nnlo.training.plan.job_plan import JobPlan
 
@@ -54,10 +56,10 @@ class RepeatingEngine(GradientEngine):
         self._note_progress()
         return batch
 
-    async def _replace_part(self, part: Batch) -> Batch:
+    async def _give_up_part(self, start: Snapshot, part: Batch, is_first: bool) -> Batch:
         if self._has_several_batches:  # only the batch that was taken last can be read whole
             raise TrainingError("an optimizer with a closure cannot compute several batches whole: drop --sync-every")
-        return _clone(await super()._replace_part(part))
+        return _clone(await super()._give_up_part(start, part, is_first))
 
     async def repeat(self, result: ComputeResult, before: BatchHook, after: BatchHook) -> None:
         """Compute the batches of `result` again, at the current weights, and add the time to `result.busy`."""

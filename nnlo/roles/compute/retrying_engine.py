@@ -9,49 +9,31 @@ divided again.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from nnlo.comm.base import CollectiveTransport, Transport
-from nnlo.data.loader import EMPTY_PART, Batch
+from nnlo.data.loader import Batch
 from nnlo.logs import LOG
+from nnlo.model.inspect.snapshot import Snapshot
 from nnlo.model.manual.step import ManualStep
 from nnlo.model.sync_norm.layers import FullGraphError, list_norms
+from nnlo.roles.compute.attempt import BatchHook, Way
 from nnlo.roles.compute.division_guard import WARNED_BATCHES, WARNED_SHARE
-from nnlo.roles.compute.engine import BatchHook, ComputeResult
+from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.pausing_engine import PausingEngine, T
 from nnlo.roles.compute.reducers import share_tree
 from nnlo.roles.compute.step_calls import CallsDiffer, NormCalls
 from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import RngState
+from nnlo.tensors.flat import count_elements
 from nnlo.tensors.gather.joining import Joined
 from nnlo.tensors.structure import map_tensors
 from nnlo.training.plan.job_plan import JobPlan
-
-
-class _Start(NamedTuple):
-    """What a step changes, as it was before the step.
-
-    Attributes:
-        buffers: The float buffers.
-        counts: The counts of the BatchNorm layers.
-        counters: All integer buffers; None if the model has only those counts.
-        sums: The sums of loss and metrics.
-        step: The state of the step, such as its loss scale.
-        random: The global generators, on the first worker. Its draws decide the way in a divided step and in a whole
-            one, so that the ways on which workers seldom agree are taken as often as in one process.
-    """
-
-    buffers: Tensor
-    counts: Tensor
-    counters: Tensor | None
-    sums: Tensor
-    step: Any
-    random: RngState | None
 
 
 async def _do_nothing() -> None:
@@ -74,6 +56,7 @@ class RetryingEngine(PausingEngine):
         self._batches = self._whole_batches = 0
         self._has_warned = False
         self._is_eager = False
+        self._may_take_back = True
         # The members of a team are not told how many batches an update has, so a team always allows for several.
         self._has_several_batches = self._is_in_team = job.has_teams
 
@@ -81,6 +64,9 @@ class RetryingEngine(PausingEngine):
         super().connect(workers)
         self._workers = workers
         self.prefetcher.loader.keeps_whole = workers.rank == 0 or self._may_replace_parts
+        # The first worker's draws decide the way in a divided step and in a whole one, so that the ways on which
+        # workers seldom agree are taken as often as in one process.
+        self.saver.saves_all_generators = workers.rank == 0
 
     async def compute(
         self, max_batches: int, before: BatchHook, after: BatchHook, refill: Callable[[], None] | None = None
@@ -88,44 +74,47 @@ class RetryingEngine(PausingEngine):
         self._has_several_batches = max_batches > 1 or self._is_in_team
         return await super().compute(max_batches, before, after, refill)
 
-    async def compute_part(self, batch: Batch, before: BatchHook, after: BatchHook) -> Batch:
+    async def compute_part(self, part: Batch, before: BatchHook, after: BatchHook) -> Batch:
         self._batches += 1
-        start = self._save_start()
-        with suppress(CallsDiffer):
-            return await self._attempt_in_any_graph(batch, before, after, start)
+        whole_batches = self._whole_batches
+        batch = await super().compute_part(part, before, after)
+        if self._whole_batches > whole_batches:
+            return await self._end_whole_batch(part, batch)
+        return batch
+
+    def _stop_compiling(self, error: FullGraphError) -> None:
+        """The workers need not agree on that: if the repetition gives them different calls, the batch is whole."""
+        if self._is_eager or isinstance(self._step, ManualStep):  # whose optimizers may have stepped
+            raise error
+        self._is_eager = True
+        self._warn(f"the step runs uncompiled, since {error}")
+
+    async def _end_calls(self, error: CallsDiffer) -> None:
         await self._wait(self._note_difference)
         await self._wait(self.undo_exchange)
-        self._restore(start)
-        if self._guard:
-            self._guard.forget()
-        return await self._compute_whole(batch, before, after)
-
-    async def _attempt_in_any_graph(self, batch: Batch, before: BatchHook, after: BatchHook, start: _Start) -> Batch:
-        """Attempt a batch. If the user's code has to compile into one graph, run it uncompiled from now on.
-
-        The workers need not agree on that: if the repetition gives them different calls, the batch is computed whole.
-        """
-        try:
-            return await self._attempt(batch, before, after)
-        except FullGraphError as error:
-            if self._is_eager or isinstance(self._step, ManualStep):  # whose optimizers may have stepped
-                raise
-            self._is_eager = True
-            self._warn(f"the step runs uncompiled, since {error}")
-            self._restore(start)
-            return await self._attempt(batch, before, after)
 
     def _run_with_norms(self, work: Callable[[], T]) -> T:
         with torch.compiler.set_stance("force_eager") if self._is_eager else nullcontext():
             return super()._run_with_norms(work)
 
-    async def _attempt(self, batch: Batch, before: BatchHook, after: BatchHook) -> Batch:
-        """Compute a batch. Its gradient reaches `after` only once it is known that all workers made the same calls."""
+    async def _attempt(self, batch: Batch, before: BatchHook, after: BatchHook, way: Way) -> None:
+        """The results count only once it is known that all workers have made the same calls."""
         weights: list[Any] = []
-        batch = await super().compute_part(batch, before, weights.append)
+        sums = self.metric_sums.clone()
+        scaling = map_tensors(self._step.state_dict(), Tensor.clone)
+        try:
+            await self._attempt_calls(batch, before, weights.append, way)
+        except (CallsDiffer, FullGraphError):
+            self.metric_sums.copy_(sums)
+            self._step.load_state_dict(scaling)
+            self.missing.void()
+            raise
         for weight in weights:
             after(weight)
-        return batch
+
+    async def _attempt_calls(self, batch: Batch, before: BatchHook, after: BatchHook, way: Way) -> None:
+        """Run the step up to its last call."""
+        await super()._attempt(batch, before, after, way)
 
     async def _end_batch(self) -> None:
         """Tell the others that this worker's calls are over. A worker without samples gets the layers' counts."""
@@ -134,48 +123,22 @@ class RetryingEngine(PausingEngine):
         elif (counts := await self.calls.follow()) is not None and len(counts):
             self._counts.write(counts.round().long())
 
-    def _save_start(self) -> _Start:
-        is_only_batch = not self._has_several_batches  # then `save_buffers` has just saved them
-        has_other_counters = len(self.flat.layout.counters) > len(self._saved_counts)
-        return _Start(
-            counters=self._read_counters() if has_other_counters or not is_only_batch else None,
-            buffers=self.saved_buffers if is_only_batch else self.flat.buffers.clone(),
-            counts=self._saved_counts,
-            sums=self.metric_sums.clone(),
-            step=map_tensors(self._step.state_dict(), Tensor.clone),
-            random=RngState() if self._workers.rank == 0 else None,
-        )
-
-    def _restore(self, start: _Start) -> None:
-        self._read_counters()  # the step may have replaced a float buffer by a new tensor
-        self.flat.buffers.copy_(start.buffers)
-        if start.counters is None:
-            self._counts.write(start.counts)
-        else:
-            self.flat.write_counters(start.counters)
-        self.metric_sums.copy_(start.sums)
-        self._step.load_state_dict(start.step)
-        self.missing.void()
-        if start.random:
-            start.random.restore()
-
-    async def _compute_whole(self, part: Batch, before: BatchHook, after: BatchHook) -> Batch:
-        """The first worker takes all samples, and the others follow its calls as they do when their parts are empty."""
-        self.batch_gradient.gradients.abandon()
-        batch = await self.prefetcher.read_whole(part) if self._workers.rank == 0 else EMPTY_PART
-        await self._attempt(batch, before, after)
+    async def _end_whole_batch(self, part: Batch, batch: Batch) -> Batch:
+        """After `batch` has been computed in the place of `part`, return the samples that count as this rank's."""
         if self._has_several_batches:  # else the end of the round does so
-            await self._wait(self._share_buffers)
+            await self._wait(self._share_state)
         return batch
 
-    async def _share_buffers(self) -> None:
-        """Give all workers the buffers of the first."""
-        counters = self._read_counters()
+    async def _share_state(self) -> None:
+        """Give all workers the buffers and the variables of the first."""
+        counters = torch.zeros(count_elements(self.flat.layout.counters), dtype=torch.int64, device=self._device)
+        self.flat.gather(counters)
         for tensor in filter(Tensor.numel, (self.flat.buffers, counters)):
             on_host = tensor.cpu()
             await self._workers.wait([self._workers.broadcast(on_host, 0)])
             tensor.copy_(on_host)
         self.flat.write_counters(counters)
+        await self.catch_up(self._workers, root=0, is_behind=self._workers.rank > 0)
 
     async def _note_difference(self) -> None:
         """Count a batch that is computed whole, and warn once if such batches cost much time."""
@@ -219,24 +182,30 @@ class RetryingManualEngine(RetryingEngine):
         super().connect(workers)
         self.prefetcher.loader.keeps_whole = True
 
-    async def _attempt(self, batch: Batch, before: BatchHook, after: BatchHook) -> Batch:
-        await super()._attempt(batch, before, after)
-        await self.end_step()
-        return batch
-
-    async def _compute_whole(self, part: Batch, before: BatchHook, after: BatchHook) -> Batch:
-        whole = await self.prefetcher.read_whole(part)
+    async def _attempt_calls(self, batch: Batch, before: BatchHook, after: BatchHook, way: Way) -> None:
+        if way is not Way.WHOLE:
+            await super()._attempt_calls(batch, before, after, way)
+            await self.end_step()
+            return
         own = RngState()
         first = await self._wait(partial(share_tree, self._workers, own.state_dict(with_devices=True), 0))
         RngState.from_state_dict(first).restore()
         self._is_alone = True
         try:
-            await super()._attempt(whole, before, lambda _: None)
+            await super()._attempt_calls(batch, before, lambda _: None, way)
         finally:
             self._is_alone = False
         if self._workers.rank:
             own.restore()
-        self.metric_sums.mul_(part.samples / whole.samples)  # each worker still counts by its part
+
+    async def _give_up_part(self, start: Snapshot, part: Batch, is_first: bool) -> Batch:
+        with nullcontext() if is_first else RngState():  # the others go on with their own numbers after this batch
+            start.restore()
+        self.variables.refuse_other_rows()
+        return await self.prefetcher.read_whole(part)
+
+    async def _end_whole_batch(self, part: Batch, batch: Batch) -> Batch:
+        self.metric_sums.mul_(part.samples / batch.samples)  # each worker still counts by its part
         return part
 
     def add_up(self, layer: float, vector: Tensor) -> Tensor:

@@ -23,10 +23,11 @@ from nnlo.errors import DataError, PeerLost
 from nnlo.logs import EACH_TIME, LOG
 from nnlo.model.metric_sums import LEAST_PART_WEIGHT, update_weight
 from nnlo.model.sync_norm.layers import list_norms, without_process_group
+from nnlo.roles.compute.attempt import BatchHook
 from nnlo.roles.compute.batch_group import BatchGroup
 from nnlo.roles.compute.device_link import make_link
 from nnlo.roles.compute.device_reducers import DeviceMean
-from nnlo.roles.compute.engine import BatchHook, GradientEngine
+from nnlo.roles.compute.engine import GradientEngine
 from nnlo.roles.compute.pausing_engine import PausingEngine
 from nnlo.roles.compute.reducers import AllReduceMean, wait_for
 from nnlo.roles.compute.repeating_engine import RepeatingEngine
@@ -97,6 +98,8 @@ class TeamGroup(BatchGroup):
         """Leave the whole batch's gradient in the engine, and add to its sums; returns the batch's weight in means."""
         engine = self._engine
         await self._broadcast_model()
+        if self.ranks.rank != LEADER:
+            engine.saver.begin_update()
         earlier_sums = engine.metric_sums.clone()
         engine.metric_sums.zero_()
         part = await engine.compute_guarded(part, lambda _: None, lambda _: None)
@@ -142,10 +145,14 @@ class TeamGroup(BatchGroup):
         own = RoundStats(part.samples, poisoned_sum=not is_finite, report_reason=reason, unread=part.missing, sums=sums)
         exchange = self.reducer.start_stats_exchange(self.stats_gather, own)
         stats = await self.reducer.finish_stats_exchange(self.ranks, self.stats_gather, exchange)
-        if await self.combine_buffers(stats):
+        has_result = await self.combine_buffers(stats)
+        await self.catch_up(stats)
+        if has_result:
             await self.average(gradient, [rank.samples / self._unit for rank in stats])
         else:  # the leader's role then drops the update, as it does for a worker of one rank
             gradient.fill_(math.nan)
+            if self.ranks.rank != LEADER:
+                self._engine.saver.drop_update()
         return stats
 
     async def broadcast_command(self, header: Header) -> Header:

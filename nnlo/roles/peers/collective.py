@@ -361,7 +361,7 @@ class CollectiveWorker(PeerWorker):
         self._weight = 0.0
         if not self._has_batches:
             self.model.metric_sums.zero_()
-            self._engine.save_buffers()
+            self._engine.saver.begin_update()
             return ComputeResult(0, 0)
         if self._job.data.is_full_batch and len(spans := self._remaining_spans()) > 1:  # after a worker was lost
             later = self._engine.prefetcher.spans[len(spans) :]
@@ -414,11 +414,14 @@ class CollectiveWorker(PeerWorker):
         finally:  # also if another worker turns out to be lost
             if not is_finite:
                 self._job.collective.dropped(model.x, model.state)
-                self._engine.restore_buffers()
+                self._engine.drop_update()
         return is_finite
 
     async def _reduce(self, stats: list[RoundStats]) -> Tensor | None:
-        return await self._combine(stats) if await self._group.combine_buffers(stats) else None
+        has_result = await self._group.combine_buffers(stats)
+        ends_epoch = self._job.step_batches > 1 and not any(worker.has_batches for worker in stats)
+        await self._group.catch_up(stats, may_have_rested=ends_epoch)
+        return await self._combine(stats) if has_result else None
 
     async def _combine(self, stats: list[RoundStats]) -> Tensor:
         weights = [self._weigh(worker.samples, worker.sums) for worker in stats]
@@ -440,7 +443,7 @@ class CollectiveWorker(PeerWorker):
                 self._count_bad_updates(1)
             self._reducer.on_dropped()
             if self._cut or self._engine.norms:
-                self._engine.restore_buffers()
+                self._engine.drop_update()
             self._roll_back()
         else:
             sums = next(worker.sums for worker in stats if worker.samples)  # custom loops may differ in their steps
@@ -459,7 +462,7 @@ class CollectiveWorker(PeerWorker):
         optimizer = model.state["optimizer"]
         self._is_finite = condition = flag_finite(gradient, model.arena.buffers)
         results.add(condition)
-        self._engine.restore_buffers_unless(condition)
+        self._engine.saver.drop_update_unless(condition)
         if not optimizer.skips_on_device:
             condition, seconds = self._engine.wait_for_device(condition.cpu)
             self._waited_seconds += seconds

@@ -240,7 +240,8 @@ class PeerCoordinator(Coordinator):
         samples = {peer: worker.samples for peer, worker in by_peer.items() if worker.samples}
         dropped = bool(flags & Flag.NON_FINITE)
         if dropped:
-            self._update_filter.record_non_finite_sum(samples, counts=not any(worker.non_finite for worker in stats))
+            counts = not any(worker.non_finite for worker in stats)
+            self._update_filter.record_non_finite_sum(samples, counts, is_one_batch=self.job.splits_batches)
         if samples:
             for peer, worker in by_peer.items():
                 self.recorder.record_received(peer, worker.bytes_up)

@@ -160,16 +160,16 @@ class GossipWorker(CyclingWorker):
         has_good_gradients: HostFlag | bool = not self._has_bad_gradient
         if self._gradient_flags:
             flag = torch.stack(self._gradient_flags).all()
-            self._engine.restore_buffers_unless(flag)
+            self._engine.saver.drop_update_unless(flag)
             has_good_gradients = HostFlag(self.model.staging, flag)
         elif self._has_bad_gradient:
-            self._engine.restore_buffers()
+            self._engine.drop_update()
         update = self.model.make_update()
         self._reducer.attach_estimate(self.model.state)
         self._attach_statistics()
         if self._reducer.submit(update, buffers, result.samples) and has_good_gradients:
             return True
-        self._engine.restore_buffers()
+        self._engine.drop_update()
         self._attach_statistics()  # now without this round's batches
         self.model.staging.finish_downloads()
         return False

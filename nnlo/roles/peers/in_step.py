@@ -174,7 +174,7 @@ class InStepWorker(CollectiveWorker):
 
     def _roll_back(self) -> None:
         super()._roll_back()
-        self._engine.restore_buffers()
+        self._engine.drop_update()
         if self._has_begun:
             self._undo_step()
 
@@ -204,7 +204,7 @@ class ManualWorker(InStepWorker):
         if not isinstance(engine, PausingEngine):  # the job has only one worker
             return await self._compute_batches()
         optimizers: OptimizerSet = self.model.state["optimizer"]
-        engine.save_buffers()
+        engine.saver.begin_update()
         samples = 0
         if self._has_batches:
             batch = await engine.prefetcher.peek()

@@ -515,12 +515,15 @@ class PeerWorker(ABC):
 
     def _replica_state(self) -> ReplicaState:
         progress = self.progress
+        if progress.in_round:
+            self._engine.take_back_update()
         self.model.gather_int_buffers()
         return {
             "alike": {**progress.state_dict(), "algorithm": self.model.split_state()[1]},
             "vector": self.model.x,
-            "buffers": self._engine.saved_buffers if progress.in_round else self.model.arena.buffers,
+            "buffers": self.model.arena.buffers,
             "counters": self.model.arena.counters,
+            "variables": self._engine.variables.encode_for_idle() if self._cut else {},
             "rows": [worker.to_row() for worker in progress.stats],
             "flags": progress.flags,
             "summary": progress.report,
@@ -531,10 +534,11 @@ class PeerWorker(ABC):
         self._reducer.close()
         self._workers = await self._workers.shrink(tuple(group.peers))
         if progress.in_round:
-            self._engine.restore_buffers()
+            self._engine.take_back_update()
         self._adopt_control(Control(**group.control))
         if group.state is not None:  # another worker has completed a round more, or this one has no weights yet
             self._adopt_weights({name: group.state[name] for name in MODEL_PARTS})
+            self._engine.variables.load(group.state.get("variables", {}))
             if group.state["alike"]:
                 self._load_replicated(group.state["alike"])
             progress.too_many_bad_updates = progress.bad_in_a_row >= self._job.config.training.max_bad_updates

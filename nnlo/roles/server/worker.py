@@ -262,7 +262,7 @@ class Worker:
             header = replace(header, busy_us=header.busy_us + round(1e6 * seconds))
         if not is_finite:
             self._algorithm.dropped(self.x, self._state)
-            self._engine.restore_buffers()
+            self._engine.drop_update()
             return replace(header, flags=header.flags | Flag.NON_FINITE, nbytes=HEADER_BYTES)
         if self._compressor and self._plan.reports_decoded:
             self._algorithm.sent(self.x, self._compressor.sent, self._state)

@@ -128,7 +128,6 @@ class JobPlan(FindingHolder):
     division: Division | None = None  # what the trial of this run, or of the earlier run, has decided
     whole_reason: str = ""  # why one rank computes each shared batch whole, and the cure; empty while they are divided
     loss_signatures: tuple[int, ...] = ()  # the `Form.signature` of each form that this run's trial has found right
-    step_variables: tuple[str, ...] = ()  # the paths of the user's variables that a step has changed in that trial
     shares_by_default: bool = False  # whether all ranks validate although the user has not asked for that
 
     # How long the job trains.

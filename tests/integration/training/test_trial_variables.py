@@ -14,7 +14,8 @@ from torch import nn
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.manager.setup import reachable
+from nnlo.model.inspect import write_guard
+from nnlo.model.inspect.snapshot import Snapshot
 from nnlo.model.inspect.walker import Member
 from tests.support.batch_losses import assert_same_model, dice
 from tests.support.hard_programs import WHOLE, Program, mixup, plain_step, step_with
@@ -22,7 +23,7 @@ from tests.support.hard_programs import WHOLE, Program, mixup, plain_step, step_
 
 @pytest.fixture(autouse=True)
 def _little_room(monkeypatch):
-    monkeypatch.setattr(reachable, "_MOST_BYTES", 1000)
+    monkeypatch.setattr(write_guard, "_MOST_BYTES", 1000)
 
 
 def map_file():
@@ -70,9 +71,9 @@ def add_by_numpy(store):
 
 
 def save(store):
-    return reachable.SavedMembers(
-        [Member("store", (holder := {"store": store}), "store", store)], nn.Identity()
-    ), holder
+    holder = {"store": store}
+    snapshot = Snapshot()
+    return snapshot.add_members([Member("store", holder, "store", store)], nn.Identity()), snapshot, holder
 
 
 @pytest.mark.filterwarnings("ignore:The given NumPy array is not writable", "ignore:__array")
@@ -80,10 +81,10 @@ def save(store):
 @pytest.mark.parametrize("write", [assign, add_by_torch, add_by_numpy])
 def test_a_write_is_undone_or_refused(name, write):
     store = STORES[name]()
-    saved, holder = save(store)
+    guard, saved, holder = save(store)
     for _ in range(2):
         try:
-            with saved.guard.undoing():
+            with guard.undoing():
                 write(holder["store"])
                 write(holder["store"])
                 assert store[7][0] == 2
@@ -97,11 +98,11 @@ def test_a_write_is_undone_or_refused(name, write):
 
 def test_writes_to_overlapping_views_and_new_data_are_undone():
     store = torch.zeros(500, 2)
-    with save(store)[0].guard.undoing():
+    with save(store)[0].undoing():
         store[3].add_(1)
         store.mul_(2)
         store.data[2:5] = 7
-    with save(store)[0].guard.undoing():
+    with save(store)[0].undoing():
         store.data = torch.ones(3)
     assert torch.equal(store, torch.zeros(500, 2))
 
@@ -111,7 +112,7 @@ def test_a_large_array_is_not_copied(make):
     store = make(1 << 22)
     tracemalloc.start()
     try:
-        with save(store)[0].guard.undoing():
+        with save(store)[0].undoing():
             assert tracemalloc.get_traced_memory()[1] < store.nbytes / 4
     finally:
         tracemalloc.stop()

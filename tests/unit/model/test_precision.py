@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -14,7 +15,7 @@ from nnlo import Algo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.model import GradientStep, check_amp, get_amp, get_loss
-from nnlo.model.precision import GROWTH_INTERVAL, INITIAL_SCALE, ScaledStep
+from nnlo.model.precision import GROWTH_INTERVAL, INITIAL_SCALE, Overflow, ScaledStep
 from tests.support.jobs import Rows, labelled, train_here
 
 CE = get_loss("sparse_categorical_crossentropy")
@@ -69,14 +70,20 @@ def scaled(size: float, limit: float, loss: float = 1.0) -> tuple[ScaledStep, Ov
     return ScaledStep(inner, gradient), inner, gradient, sums  # type: ignore[arg-type]
 
 
+def until_final(step, sums):
+    while True:
+        with suppress(Overflow):
+            return step(None, None, sums)
+
+
 def test_an_overflow_is_computed_again_with_half_the_scale_and_counted_once() -> None:
     step, inner, gradient, sums = scaled(size=0.5, limit=INITIAL_SCALE / 8)
-    step(None, None, sums)  # type: ignore[arg-type]
+    until_final(step, sums)
     assert inner.scales == [INITIAL_SCALE / 2**n for n in range(4)]
     assert gradient.tolist() == [0.5] * 3 and sums.item() == 1.0
     assert (inner.module.num_batches_tracked.item(), inner.module.running_mean.item()) == (1, pytest.approx(0.2))
     gradient.zero_()
-    step(None, None, sums)  # type: ignore[arg-type]
+    until_final(step, sums)
     assert len(inner.scales) == 5 and inner.scales[-1] == INITIAL_SCALE / 8, "the scale that worked stays"
 
 
@@ -84,19 +91,19 @@ def test_the_scale_is_doubled_after_enough_good_batches() -> None:
     step, inner, gradient, sums = scaled(size=1e-6, limit=1e30)
     for _ in range(GROWTH_INTERVAL + 1):
         gradient.zero_()
-        step(None, None, sums)  # type: ignore[arg-type]
+        until_final(step, sums)
     assert inner.scales[:-1] == [INITIAL_SCALE] * GROWTH_INTERVAL and inner.scales[-1] == 2 * INITIAL_SCALE
 
 
 def test_a_non_finite_loss_does_not_lower_the_scale() -> None:
     step, inner, gradient, sums = scaled(size=math.inf, limit=1.0, loss=math.nan)
-    step(None, None, sums)  # type: ignore[arg-type]
+    until_final(step, sums)
     assert len(inner.scales) == 1 and not torch.isfinite(gradient).any() and math.isnan(sums.item())
 
 
 def test_an_overflow_at_every_scale_ends() -> None:
     step, inner, gradient, sums = scaled(size=1.0, limit=0.0)
-    step(None, None, sums)  # type: ignore[arg-type]
+    until_final(step, sums)
     assert inner.scales[-1] == 1.0 and not torch.isfinite(gradient).any() and sums.item() == 1.0
 
 

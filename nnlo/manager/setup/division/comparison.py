@@ -51,7 +51,7 @@ class Outcome(NamedTuple):
     changes: Mapping[str, tuple[Tensor, Tensor]]  # each changing buffer before and after the pass
     epsilon: float  # the precision of the narrowest type that the pass has computed in
     draws: object  # equal for passes that have drawn the same random numbers; None if that is unknown
-    attributes: Mapping[str, Tensor] = {}  # the plain attributes that keep state, after the pass
+    variables: Mapping[str, Tensor] = {}  # those that a later loss depends on, after the pass
     numbers: Mapping[str, float] = {}  # the further numbers of the step
     terms: TermFacts | None = None  # what the form of the loss has shown, if it was read
 
@@ -60,6 +60,7 @@ class Quantity(Enum):
     """What is compared."""
 
     BUFFER = auto()
+    VARIABLE = auto()
     GATHERED = auto()
     GRADIENT = auto()
 
@@ -110,7 +111,7 @@ class Deviations:
         self._tolerance = max(_LEAST_TOLERANCE, _EPSILONS * whole.epsilon)
         self._gaps: dict[Compared, _Gap] = {}
         self._compare_buffers()
-        self._compare_attributes()
+        self._compare_variables()
         self._compare_gathered(gathered)
         self._compare_gradients()
 
@@ -183,13 +184,13 @@ class Deviations:
                 bound = 0.0
             self._note(Compared(Quantity.BUFFER, name), expected, deviation, bound)
 
-    def _compare_attributes(self) -> None:
+    def _compare_variables(self) -> None:
         """Workers do not average these, so each part has to leave the values of the whole batch."""
-        for name, expected in self.whole.attributes.items():
-            of_parts = [part.attributes.get(name) for part in self._parts]
+        for name, expected in self.whole.variables.items():
+            of_parts = [part.variables.get(name) for part in self._parts]
             if gaps := [one - expected for one in of_parts if one is not None and one.shape == expected.shape]:
                 bound = self._tolerance * _length(expected)
-                self._note(Compared(Quantity.BUFFER, name), expected, torch.cat(gaps), bound)
+                self._note(Compared(Quantity.VARIABLE, name), expected, torch.cat(gaps), bound)
 
     def _compare_gathered(self, gathered: Sequence[GatheredTensor]) -> None:
         for number, tensor in enumerate(gathered):

@@ -6,17 +6,14 @@ its present part, with the model and the user's variables as they are now. That 
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 
 from nnlo.adapter import adapter_of
 from nnlo.data.loader import Batch
 from nnlo.manager.setup.division.samples import TrialSamples
-from nnlo.manager.setup.division.trial import Relation, try_parts
-from nnlo.manager.setup.division.variables import StepVariables
+from nnlo.manager.setup.division.trial import Relation, follow_changes, try_parts
 from nnlo.manager.setup.loss_rule import describe_late_fault, keeps_parts, list_changing
 from nnlo.manager.setup.probe import StepFacts
-from nnlo.manager.setup.reachable import list_reachable
 from nnlo.model.global_batch.terms.form import FormKeys
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.inspect.walker import is_users
@@ -57,12 +54,7 @@ class _LateTrial:
         self._buffers = list_changing(context.layout)
         self._facts = facts
         self.signatures = set(job.loss_signatures)
-        self._variables = StepVariables(lambda: list_reachable(job, context.module))
-        self._variables.follow(job.step_variables)
         self.collates_parts = TrialSamples(job, self._data, self._module, self._data.locator.worker).collates_parts
-
-    def save_variables(self) -> Callable[[], None]:
-        return self._variables.save()
 
     def find_fault(self, part: Batch, epoch: int, form: FormKeys | None) -> str:
         job = self._job
@@ -71,7 +63,7 @@ class _LateTrial:
         with RNG_LOCK, SavedState(self._module) as state:  # the lock keeps a stream's thread out of the user's code
             samples = TrialSamples(self._job, self._data, self._module, self._data.locator.worker, part, epoch)
             verdict = try_parts(job, state, samples, self._facts, self._buffers)
-        self._variables.follow(verdict.variables)
+        follow_changes(self._module, verdict)
         if verdict.is_fault or (verdict.relation is Relation.SUM and not job.loss_rule.adds_parts):
             return describe_late_fault(job, self._facts, verdict)
         self.signatures.update(signature for _, signature in verdict.forms)

@@ -20,12 +20,13 @@ from nnlo.data.plan import ProbeBatch
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.manager.data_probe import has_sample_rows
 from nnlo.manager.setup.probe import list_trial_batches
-from nnlo.manager.setup.reachable import SavedMembers, find_iterator, list_reachable
 from nnlo.model.checks import run_step
 from nnlo.model.global_batch.step_group import GatherCalls
 from nnlo.model.global_batch.token_padding import find_padded_side
 from nnlo.model.inputs import split_labels
+from nnlo.model.inspect.reachable import find_iterator
 from nnlo.model.inspect.state import SavedState
+from nnlo.model.inspect.step_state import get_step_state
 from nnlo.model.replica import batch_on_device
 from nnlo.model.step import in_mode
 from nnlo.runtime.rng import isolated_rng
@@ -72,23 +73,18 @@ class LossFindings:
 def gathers_itself(job: JobPlan, state: SavedState, sample: ProbeBatch) -> bool:
     """For a program that calls `nnlo.gather`, return whether its loss does, or its model returns gathered rows."""
     module = state.module
-    members = list_reachable(job, module)
-    if find_iterator(members):
+    if find_iterator(get_step_state(module).list_members()):
         return True
-    saved = SavedMembers(members, module)
     loss = job.loss.with_step(replace(job.loss.step, defers_loss=True, micro_batching=None))
 
     def count_rows(batch: Batch, doubles: bool) -> tuple[int, int]:
         """Return the elements of the output, which grow with gathered rows, and the calls of the loss."""
-        try:
-            with isolated_rng(0), state.undoing(), saved.guard.undoing(), in_mode(module, training=True):
-                with GatherCalls(doubles * batch.samples):
-                    result = run_step(module, *batch_on_device(batch, module), loss)
-                with GatherCalls() as in_loss, suppress(Exception):  # it may need more samples
-                    loss.of(result)
-                return sum(tensor.numel() for tensor in list_rows(result.output)), in_loss.count
-        finally:
-            saved.restore()
+        with isolated_rng(0), state.undoing(locks_arrays=True), in_mode(module, training=True):
+            with GatherCalls(doubles * batch.samples):
+                result = run_step(module, *batch_on_device(batch, module), loss)
+            with GatherCalls() as in_loss, suppress(Exception):  # it may need more samples
+                loss.of(result)
+            return sum(tensor.numel() for tensor in list_rows(result.output)), in_loss.count
 
     for batch in list_trial_batches(sample, module):
         with suppress(Exception):

@@ -14,8 +14,10 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
+from numbers import Number
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
@@ -25,7 +27,6 @@ from torch.overrides import TorchFunctionMode
 from nnlo.data.loader import Batch
 from nnlo.manager.setup.division.comparison import Deviations, Outcome, TermFacts, sample_buffer, sample_elements
 from nnlo.manager.setup.division.replay import PartGroup, Recording, UntestableError, WholeGroup
-from nnlo.manager.setup.reachable import SavedMembers
 from nnlo.model.batch_step import StepResult
 from nnlo.model.global_batch.backflow import stop_nan
 from nnlo.model.global_batch.gathered_loss import LossRule, get_loss_inputs, replace_loss_inputs
@@ -34,8 +35,16 @@ from nnlo.model.global_batch.terms.form import Term, read_form
 from nnlo.model.global_batch.terms.nonlinear import read_witness
 from nnlo.model.global_batch.terms.shares import PartLosses, Plan, Summariser
 from nnlo.model.global_batch.terms.weighing import summarise_result, weigh_result
+from nnlo.model.inspect.generators import advance
 from nnlo.model.inspect.state import SavedState
-from nnlo.model.inspect.trial_modes import WithoutNoise, differentiable_rnns, switch_off_scripted_dropout
+from nnlo.model.inspect.step_state import get_step_state
+from nnlo.model.inspect.trial_modes import (
+    WithoutNoise,
+    change_weights,
+    differentiable_rnns,
+    switch_off_scripted_dropout,
+)
+from nnlo.model.inspect.variables import is_array, list_leaves
 from nnlo.model.losses import Loss
 from nnlo.model.manual.averaging import averaging_by
 from nnlo.model.manual.trial import TrialStep
@@ -44,15 +53,12 @@ from nnlo.model.step import GradientStep, in_mode, sum_names
 from nnlo.model.sync_norm.layers import SyncNorms
 from nnlo.optim.optimizer_set import as_list
 from nnlo.runtime.rng import fingerprint_rng, fingerprint_torch_rng, isolated_rng
-from nnlo.tensors.attributes import read_attributes
 from nnlo.tensors.named import named_tensors
 from nnlo.tensors.placement import device_of, sum_dtype
-from nnlo.tensors.structure import copy_trial_batch, list_held_tensors
+from nnlo.tensors.structure import copy_trial_batch
 
 #: The factor for the loss, unless the step computes in 16 bits. A power of two changes no rounding.
 _LOSS_SCALE = 1024.0
-#: The standard deviation of the values that replace weights of zero.
-_FILLING = 0.05
 #: The relative change of the weights in a second comparison. It decides every rounding and every tie anew.
 _LEAST_SHIFT = 1e-4
 _SMALL_FACTOR = 0.1
@@ -64,17 +70,16 @@ class NonlinearError(Exception):
 
 @dataclass(frozen=True)
 class Passes:
-    """Runs the step on a batch and on its parts. The caller restores `members` after the last pass.
+    """Runs the step on a batch and on its parts.
 
     Attributes:
         rule: Whether the loss gets the gathered outputs, or the parts' losses are added.
-        members: The saved values that the user's code reads.
-        generators: The random generators of NumPy and Python among these values.
+        generators: The random generators of NumPy and Python that the user's code reaches.
         buffers: The names of the tensors that training changes apart from the optimizer's steps.
         syncs_norms: Whether BatchNorm layers get the statistics of the whole batch. If the user has chosen otherwise,
             they still do, so that the trial judges the rest of the program.
         may_reorder: Whether the user's code collates each part, and may thereby change the order of the rows.
-        compares_attributes: Whether the tensors in the followed plain attributes are compared too.
+        compares_variables: Whether the variables that a later loss depends on are compared too.
         after_step: Called in a first pass over the whole batch, while the variables are as the step has left them.
         shift: The relative change of the weights before each pass.
         draws_anew: Whether the random numbers are to differ from those of the passes without this setting.
@@ -83,12 +88,11 @@ class Passes:
     loss: Loss
     rule: LossRule
     state: SavedState
-    members: SavedMembers
     generators: Sequence[Any]
     buffers: Collection[str]
     syncs_norms: bool
     may_reorder: bool
-    compares_attributes: bool = False
+    compares_variables: bool = False
     after_step: Callable[[], None] = lambda: None
     shift: float = 0.0
     draws_anew: bool = False
@@ -146,7 +150,7 @@ class Passes:
             share = part.samples / sum(other.samples for other in parts)
             group = PartGroup(recording, part.samples, share)
             outcome = _Pass(self, part, group, share, total_weight, whole.outcome.terms, comparison).run()
-            outcomes.append(outcome._replace(changes={}, attributes={}) if group.has_skipped_layers else outcome)
+            outcomes.append(outcome._replace(changes={}, variables={}) if group.has_skipped_layers else outcome)
         return outcomes
 
 
@@ -181,11 +185,13 @@ class _Pass:
     def run(self) -> Outcome:
         passes = self.passes
         module = passes.module
-        if not (passes.draws_anew and passes.generators):
-            passes.members.restore()
-        with passes.state.undoing(), in_mode(module, training=True), differentiable_rnns(module):
+        variables = get_step_state(module)
+        with passes.state.undoing(locks_arrays=True), in_mode(module, training=True), differentiable_rnns(module):
+            variables.forget_rows()
+            for generator in passes.generators if passes.draws_anew else ():
+                advance(generator)
             switch_off_scripted_dropout(module)
-            _change_weights(module, passes.shift)
+            change_weights(module, passes.shift)
             before = self._read_buffers()
             with isolated_rng(int(passes.draws_anew)):
                 torch_generators = fingerprint_torch_rng()
@@ -196,11 +202,11 @@ class _Pass:
                 has_drawn = fingerprint_torch_rng() != torch_generators
                 draws = None if has_drawn else (fingerprint_rng(), pickle.dumps(passes.generators))
             after = self._read_buffers()
-            entries = read_attributes(module) if passes.compares_attributes else {}
-            held = {name: list_held_tensors(value) for name, value in entries.items()}
-            attributes = {name: torch.cat(list(map(sample_elements, own))) for name, own in held.items() if own}
+            entries = variables.read_compared() if passes.compares_variables else {}
+            held = {name: _list_numbers(value) for name, value in entries.items()}
+            compared = {name: torch.cat(list(map(sample_elements, own))) for name, own in held.items() if own}
         changes = {name: (before[name], new) for name, new in after.items() if name in before}
-        found = (self._noiseless.epsilon, draws, attributes, self.numbers, self.terms)
+        found = (self._noiseless.epsilon, draws, compared, self.numbers, self.terms)
         return Outcome(loss, weight, self.share, self.gradients, changes, *found)
 
     def _compute(self) -> tuple[float, float]:
@@ -332,6 +338,12 @@ class _Pass:
         return {name: sample_buffer(tensors[name]) for name in self.passes.buffers if name in tensors}
 
 
+def _list_numbers(value: Any) -> list[Tensor]:
+    """The tensors, arrays and numbers in a variable."""
+    leaves = [leaf for leaf in list_leaves(value) if is_array(leaf) or isinstance(leaf, Number)]
+    return [leaf if isinstance(leaf, Tensor) else torch.from_numpy(np.array(leaf, ndmin=1)) for leaf in leaves]
+
+
 class _ScaledBackward(TorchFunctionMode):
     """Scales up the losses whose `backward()` a step calls, so that any clipping of their gradients takes effect."""
 
@@ -345,17 +357,3 @@ class _ScaledBackward(TorchFunctionMode):
         if func is Tensor.backward and not self._noiseless.has_16_bits:
             args = [args[0] * _LOSS_SCALE, *args[1:]]
         return func(*args, **(kwargs or {}))
-
-
-@torch.no_grad()
-def _change_weights(module: nn.Module, shift: float) -> None:
-    """Fill the trainable weights that are all zero, and change each weight by the share `shift`, always alike."""
-    trainable = [one for one in module.parameters() if one.requires_grad and one.layout is torch.strided]
-    with isolated_rng(0):
-        for weights in trainable:
-            if weights.numel() and not (weights[(0,) * weights.dim()] or weights.any()):
-                weights.normal_(std=_FILLING)
-    if shift:
-        with isolated_rng(0):
-            for weights in trainable:
-                weights.addcmul_(weights, torch.randn_like(weights), value=shift)

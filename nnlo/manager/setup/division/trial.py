@@ -5,7 +5,7 @@ add up, and then repeats the comparison, to rule out rounding and noise. Afterwa
 and the variables that the user's code reads are as before.
 
 The trial cannot tell if the step fails on the whole batch, if its loss is not finite, if it differentiates through
-`nnlo.gather` or gives it lists of samples, if it writes to a NumPy array that has no copy (see `SavedMembers`), or if
+`nnlo.gather` or gives it lists of samples, if it writes to a NumPy array that has no copy (see `WriteGuard`), or if
 the batches of a stream have no row for each sample. It is not made if the user's code refers to an iterator, as over a
 second loader, which could not be restored. That counts as a fault, unless the loss gets the whole batch anyway.
 """
@@ -19,6 +19,7 @@ from enum import StrEnum, auto
 from typing import Any, NamedTuple
 
 import torch
+from torch import nn
 
 from nnlo.data.loader import Batch
 from nnlo.errors import describe_error
@@ -28,11 +29,12 @@ from nnlo.manager.setup.division.passes import NonlinearError, Passes, WholePass
 from nnlo.manager.setup.division.precision import without_amp, without_tf32
 from nnlo.manager.setup.division.replay import ListsError, UnequalRowsError, UntestableError
 from nnlo.manager.setup.division.samples import TrialSamples
-from nnlo.manager.setup.division.variables import GLOBAL_DRAWS, mark_variables
 from nnlo.manager.setup.non_finite import replace_spoiling_values
 from nnlo.manager.setup.probe import StepFacts
-from nnlo.manager.setup.reachable import SavedMembers, find_iterator, list_generators, list_reachable
+from nnlo.model.inspect.reachable import find_iterator, list_generators
 from nnlo.model.inspect.state import SavedState
+from nnlo.model.inspect.step_state import get_step_state
+from nnlo.model.inspect.variables import Marks, Trait
 from nnlo.model.labels import format_shapes
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.sync_norm.layers import list_norms
@@ -51,7 +53,8 @@ class Relation(StrEnum):
 
     FAILURE = auto()  # the step or the `collate_fn` fails on a part
     PADDING = auto()  # the step fails on a part only if the batch is collated whole
-    BUFFER = auto()  # a buffer differs, or a plain attribute that keeps state
+    BUFFER = auto()  # a buffer differs
+    VARIABLE = auto()  # an attribute or another variable that a later loss depends on differs
     LOSS = auto()  # the loss differs, and so does the gradient
     GRADIENT = auto()  # only the gradient differs
     RANDOM_COLLATION = auto()  # the parts cannot be compared, and get other random numbers than the batch
@@ -72,7 +75,8 @@ class PartsVerdict(NamedTuple):
         chooses_samples: Whether `collate_fn` may keep other samples of a later batch than of its parts.
         summed_numbers: The further numbers of the step that add up over the parts.
         forms: The outline and the signature of each form of the loss that has been found right; see `FormKeys`.
-        variables: The paths of the variables that the step has changed, if its terms are to count apart.
+        variables: The names and the traits of the variables that the step has changed, if its terms are to count apart.
+        draws_globally: Likewise, whether it has drawn from the global generator of NumPy or Python.
         obstacle: Why the loss cannot be computed from the joined outputs and labels of the parts, if it was to be.
         has_joined: Whether these have reached the loss, so that the lack of an obstacle means something.
     """
@@ -84,7 +88,8 @@ class PartsVerdict(NamedTuple):
     chooses_samples: bool = False
     summed_numbers: Collection[str] = ()
     forms: Collection[tuple[int, int]] = ()
-    variables: Collection[str] = ()
+    variables: Collection[tuple[str, int]] = ()
+    draws_globally: bool = False
     obstacle: str = ""
     has_joined: bool = False
 
@@ -115,42 +120,47 @@ def try_parts(
 ) -> PartsVerdict:
     """Compare a batch with its parts, in full precision if the step allows that. `loss_rule` says what the loss gets.
 
-    `buffers` names the changing tensors to compare, beside the gradients. With None, the plain attributes that keep
-    state are not compared either.
+    `buffers` names the changing tensors to compare, beside the gradients. With None, the step's variables are not
+    compared either.
     """
     loss = job.loss if facts.needs_autocast else without_amp(job.loss)
-    members = list_reachable(job, state.module)
+    variables = get_step_state(state.module)
+    members = variables.list_members()
     with without_tf32(), warnings.catch_warnings(action="ignore"):
         if iterator := find_iterator(members):
             if job.batch_parts > 1 and not (job.loss_rule.gathers or job.loss_rule.calls_gather):
                 return PartsVerdict(Relation.ITERATOR, iterator)
             return PartsVerdict(detail=f"a change to the iterator {iterator} could not be undone")
         generators = [one for one in list_generators(members) if not isinstance(one, torch.Generator)]
-        saved = SavedMembers(members, state.module)
         has_norms = bool(list_norms(state.module, includes_plain=True))
         settings = (has_norms, samples.collates_parts, buffers is not None)
-        passes = Passes(loss, job.loss_rule, state, saved, generators, buffers or (), *settings)
-        changed: set[str] = set()
-        if job.loss_rule.weighs_terms:
-            before = mark_variables(members)
+        compared = [name for name in buffers or () if not variables.is_log(name)]
+        passes = Passes(loss, job.loss_rule, state, generators, compared, *settings)
+        changed: dict[str, int] = {}
+        draws = set()
+        if job.loss_rule.weighs_terms:  # a new form of the loss may change variables that no probe has seen change
+            marks = Marks(variables.list_variables())
             with isolated_rng(0):
-                before[GLOBAL_DRAWS] = fingerprint_rng()[1:]
+                undrawn = fingerprint_rng()[1:]
 
             def note_changes() -> None:
-                after = mark_variables(list_reachable(job, state.module)) | {GLOBAL_DRAWS: fingerprint_rng()[1:]}
-                changed.update(path for path, mark in before.items() if after.get(path) != mark)
+                changed.update((one.name, one.traits.value) for one in marks.find_changed(variables.list_variables()))
+                draws.add(fingerprint_rng()[1:] != undrawn)
 
             passes = replace(passes, after_step=note_changes)
-        try:
-            verdict = PartsVerdict(detail=SINGLE_SAMPLE)
-            for size in samples.list_sizes():
-                with state.also(saved.guard.undoing):
-                    verdict = _try_size(passes, samples, size)
-                if verdict.relation is not Relation.UNKNOWN:
-                    break
-            return verdict._replace(variables=sorted(changed))
-        finally:
-            saved.restore()
+        verdict = PartsVerdict(detail=SINGLE_SAMPLE)
+        for size in samples.list_sizes():
+            verdict = _try_size(passes, samples, size)
+            if verdict.relation is not Relation.UNKNOWN:
+                break
+        return verdict._replace(variables=sorted(changed.items()), draws_globally=any(draws))
+
+
+def follow_changes(module: nn.Module, verdict: PartsVerdict) -> None:
+    """Have a repeated step put back what a trial has seen change."""
+    variables = get_step_state(module)
+    variables.follow({name: Trait(traits) for name, traits in verdict.variables})
+    variables.draws_globally |= verdict.draws_globally
 
 
 def _try_size(passes: Passes, samples: TrialSamples, size: int) -> PartsVerdict:
@@ -301,5 +311,7 @@ def _find_fault(passes: Passes, batch: Batch, parts: list[Batch], comparison: De
         return None
     if place.kind is Quantity.BUFFER:
         return PartsVerdict(Relation.BUFFER, place.name)
+    if place.kind is Quantity.VARIABLE:
+        return PartsVerdict(Relation.VARIABLE, place.name)
     is_of_gradient = place.kind is Quantity.GRADIENT and comparison.has_mean_loss
     return PartsVerdict(Relation.GRADIENT, place.name) if is_of_gradient else PartsVerdict(Relation.LOSS)
