@@ -196,8 +196,8 @@ class StepState:
 
     def list_for_micro_batches(self, calls_gather: bool) -> list[Variable]:
         """The variables that each micro-batch gets as they were before the batch."""
-        needed = [one for one in self.repeated if is_needed(one.traits) and not one.has(Trait.GENERATOR | Trait.BUFFER)]
-        return [one for one in needed if is_alike(one.traits) or (calls_gather and not has_own_rows(one.traits))]
+        needed = [one for one in self.repeated if is_needed(one.traits) and not one.has(Trait.BUFFER)]
+        return [one for one in needed if is_alike(one.traits) or (calls_gather and not _is_of_worker(one.traits))]
 
     @cached_property
     def nearest(self) -> tuple[list[dict[Any, Any]], list[Variable]]:

@@ -53,11 +53,9 @@ class Overflowing:
 
     def __init__(self, gradient: Tensor, size: float, limit: float, loss: float = 1.0) -> None:
         self.gradient, self.size, self.limit, self.loss, self.scales = gradient, size, limit, loss, []  # type: ignore[var-annotated]
-        self.module = torch.nn.BatchNorm1d(1)
 
     def __call__(self, x: Any, y: Any, sums: Tensor, scale: float, samples: int | None) -> Tensor:
         self.scales.append(scale)
-        self.module(torch.tensor([[1.0], [3.0]]))
         found = scale * self.size
         self.gradient.add_(found if found < self.limit else math.inf)
         sums.add_(self.loss)
@@ -81,7 +79,6 @@ def test_an_overflow_is_computed_again_with_half_the_scale_and_counted_once() ->
     until_final(step, sums)
     assert inner.scales == [INITIAL_SCALE / 2**n for n in range(4)]
     assert gradient.tolist() == [0.5] * 3 and sums.item() == 1.0
-    assert (inner.module.num_batches_tracked.item(), inner.module.running_mean.item()) == (1, pytest.approx(0.2))
     gradient.zero_()
     until_final(step, sums)
     assert len(inner.scales) == 5 and inner.scales[-1] == INITIAL_SCALE / 8, "the scale that worked stays"

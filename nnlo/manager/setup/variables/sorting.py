@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from copy import copy
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -96,9 +97,17 @@ class _Sorting:
     def __init__(self, state: SavedState, loss: Loss, batch: Batch, places: dict[str, Trait]) -> None:
         self._state = state
         self._module = state.module
+        self._other = _halve_inputs(batch)  # valid samples that have other statistics
+        self._larger: Batch | None = None
+        if has_sample_rows(batch):
+            cutter = loss.step.micro_batching
+            rows, last = range(min(batch.samples, cutter.most) if cutter else batch.samples), batch.samples - 1
+            self._other = _halve_inputs(repeat_rows(batch, [last] * len(rows)))
+            self._larger = repeat_rows(batch, [*rows, last])
+            batch = repeat_rows(batch, rows)
+            loss = loss.with_step(replace(loss.step, micro_batching=None))
         self._loss = loss
         self._batch = batch
-        self._places = places
         self._traits = dict(places)
         self._first_values: dict[str, Any] = {}
         self._row_axes: dict[str, list[int]] = {}
@@ -163,11 +172,12 @@ class _Sorting:
 
     def _compare_batches(self, first: dict[str, _Seen]) -> None:
         """See what a first pass leaves with other samples and other random numbers, and with one more sample."""
-        for name, other in self._try_batch(_make_other_batch(self._batch), seed=1).items():
+        for name, other in self._try_batch(self._other, seed=1).items():
             self._add(name, Trait.SAMPLED, name in first and other.content != first[name].content)
-        if not has_sample_rows(self._batch):
-            return
-        for name, larger in self._try_batch(repeat_rows(self._batch, [*range(self._batch.samples), 0]), seed=0).items():
+        of_larger = self._try_batch(self._larger, seed=0) if self._larger else {}
+        for name in self._traits.keys() - of_larger.keys():  # most draws are for each sample
+            self._add(name, Trait.SIZED, Trait.GENERATOR in self._traits[name])
+        for name, larger in of_larger.items():
             if name in first and larger.content != first[name].content:
                 self._add(name, Trait.SIZED)
                 if larger.shapes != first[name].shapes and len(larger.shapes) == len(first[name].shapes):
@@ -294,8 +304,3 @@ def _halve_inputs(batch: Batch) -> Batch:
     with torch.enable_grad():  # which keeps `requires_grad`
         x = map_tensors(batch.x, lambda tensor: tensor / 2 if tensor.is_floating_point() else tensor)
     return Batch(x, batch.y, batch.samples)
-
-
-def _make_other_batch(batch: Batch) -> Batch:
-    """Valid samples that have other statistics: the first one repeated, with half its input."""
-    return _halve_inputs(repeat_rows(batch, [0] * batch.samples) if has_sample_rows(batch) else batch)
