@@ -1,4 +1,4 @@
-"""Each cause for which a step is repeated or taken back, with each kind of state, on three ranks beside a plain loop."""
+"""Each cause for which a step is repeated or taken back, with each kind of state, beside a plain loop."""
 
 from __future__ import annotations
 

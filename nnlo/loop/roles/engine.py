@@ -18,9 +18,9 @@ from nnlo.loop.optimizers import OptimizerLink
 from nnlo.loop.roles.step_log import StepLogWriter
 from nnlo.loop.state import LoopState
 from nnlo.model.metric_sums import update_weight
-from nnlo.roles.compute.attempt import BatchHook
 from nnlo.roles.compute.engine import ComputeResult, GradientEngine
 from nnlo.roles.compute.prefetch import Prefetcher
+from nnlo.roles.compute.step.attempt import BatchHook
 from nnlo.roles.context import RankContext
 from nnlo.roles.heartbeats import HeartbeatSender
 from nnlo.runtime.clock import WorkClock

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import inspect
 import io
+from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from types import FunctionType, ModuleType
+from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -13,7 +14,15 @@ from torch import nn
 
 from nnlo.model.inspect.generators import is_generator
 from nnlo.model.inspect.settings import is_plain, list_named, list_settings
-from nnlo.model.inspect.walker import MOST_ELEMENTS, MOST_ITEMS, Member, count_items, is_users, list_members, walk
+from nnlo.model.inspect.walker import (
+    MOST_ELEMENTS,
+    MOST_ITEMS,
+    Member,
+    count_items,
+    is_users,
+    list_members,
+    walk,
+)
 from nnlo.torch_compat import own_buffers, own_parameters
 
 
@@ -22,12 +31,14 @@ def list_reachable(roots: Mapping[str, Any], module: nn.Module, strangers: Colle
     own = set(map(id, module.modules()))
     foreign = {id(part) for stranger in strangers for part in stranger.modules()} - own
     named = {name for root in roots.values() for name in list_named(root)}
+    # Only the script's own methods are followed beyond `forward`: those of a library lead to all of it.
+    homes = {"__main__", *(root.__module__ for root in roots.values() if list_named(root))}
 
     def expand(path: str, value: Any) -> dict[Any, Any]:
         if id(value) in foreign:
             return {}
         named.update(list_named(value))
-        parts = list_parts(path, value) | _list_code(value, named)
+        parts = list_parts(path, value) | _list_code(value, named, homes)
         if isinstance(value, nn.Module) and id(value) not in own:  # such as a teacher in a list of the model
             parts |= {**own_buffers(value), **own_parameters(value)}
         return parts
@@ -43,23 +54,19 @@ def list_parts(path: str, value: Any) -> dict[Any, Any]:
     return list_settings(path, value) | {name: item for name, item in scope.items() if type(item) is np.ndarray}
 
 
-def _list_code(value: Any, named: Collection[str]) -> dict[str, Any]:
-    """Return what an object adds to its settings: a function's defaults, a class, and what is `named` of its code."""
+def _list_code(value: Any, named: Collection[str], homes: Collection[str]) -> dict[str, Any]:
+    """Return a function's defaults, an object's class, or the `named` methods that a class has from these `homes`."""
     if isinstance(value, FunctionType):
-        defaults = {"defaults": value.__defaults__, "keyword defaults": value.__kwdefaults__}
-        return {name: item for name, item in defaults.items() if item and is_users(value.__module__)}
-    scopes: list[Mapping[str, Any]]
-    if isinstance(value, ModuleType):
-        scopes = [vars(value)] if is_users(value.__name__) else []
-    elif isinstance(value, type):
-        scopes = [vars(base) for base in reversed(value.__mro__) if is_users(base.__module__)]
-    else:
+        given = dict(enumerate(value.__defaults__ or ())) | (value.__kwdefaults__ or {})
+        kept = {str(key): item for key, item in given.items() if isinstance(item, (list, dict, set, deque))}
+        return {"default arguments": SimpleNamespace(**kept)} if kept and is_users(value.__module__) else {}
+    if not isinstance(value, type):
         return {"class": type(value)} if is_users(type(value).__module__) else {}
-    found = {name: item for scope in scopes for name, item in scope.items() if name in named and name[:2] != "__"}
-    unwrapped = {
-        name: item.__func__ if isinstance(item, classmethod | staticmethod) else item for name, item in found.items()
+    scopes = [vars(base) for base in reversed(value.__mro__) if base.__module__ in homes]
+    methods = {
+        name: getattr(item, "__func__", item) for scope in scopes for name, item in scope.items() if name in named
     }
-    return {f"{name}()": item for name, item in unwrapped.items() if callable(item) and not inspect.isbuiltin(item)}
+    return {f"{name}()": item for name, item in methods.items() if inspect.isfunction(item) and name[:2] != "__"}
 
 
 def select_values(members: Sequence[Member]) -> list[Member]:

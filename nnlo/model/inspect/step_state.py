@@ -18,6 +18,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from copy import copy
 from functools import cached_property
 from typing import Any
 
@@ -26,10 +27,11 @@ from torch import Tensor, nn
 from nnlo.errors import TrainingError
 from nnlo.logs import LOG
 from nnlo.model.inspect.reachable import find_iterator, list_reachable
+from nnlo.model.inspect.saved_values import MUTABLE
 from nnlo.model.inspect.settings import AttributeTable, find_place
 from nnlo.model.inspect.snapshot import Snapshot
 from nnlo.model.inspect.variables import MISSING, Trait, Variable, find_variables, is_array, list_variables
-from nnlo.model.inspect.walker import MOST_ELEMENTS, Member, is_users
+from nnlo.model.inspect.walker import MOST_ELEMENTS, Member, is_users, refill
 from nnlo.tensors.attributes import ATTRIBUTE_PREFIX, read_attributes
 from nnlo.tensors.extra_state import DEVICE_MARK, Decoder, Encoder
 from nnlo.tensors.loss_modules import LossTurn, Turn
@@ -311,7 +313,8 @@ class StepState:
         }
         traits = {name: _read_traits(names) for name, (names, _) in encoded["nodes"].items()}
         unknown = {name: one for name, one in traits.items() if name not in self._variables}
-        found = self._variables | (find_variables(self.module, self.list_members(), unknown) if unknown else {})
+        others = find_variables(self.module, self.list_members(), unknown) if unknown else {}
+        found = self._variables | {name: one for name, one in others.items() if one.value is not MISSING}
         lost = []
         for name, (_, node) in encoded["nodes"].items():
             has_other_rows = has_own_rows(traits[name]) and encoded.get("parts", self._parts) != self._parts
@@ -350,16 +353,21 @@ def _separate(variable: Variable, turn: LossTurn) -> None:
 
 
 class _OneValue:
-    """A variable, which may not exist yet, as a table."""
+    """A variable, which may not exist yet, as a table. A container stays the same object, with other items."""
 
     def __init__(self, variable: Variable) -> None:
         self._variable = variable
 
     def __getitem__(self, _: str) -> Any:
-        return self._variable.value
+        value = self._variable.value
+        return copy(value) if isinstance(value, MUTABLE) else value
 
     def __setitem__(self, _: str, value: Any) -> None:
-        self._variable.assign(value)
+        own = self._variable.value
+        if isinstance(own, MUTABLE) and type(own) is type(value):
+            refill(own, value)
+        else:
+            self._variable.assign(value)
 
 
 #: The traits that loading needs. Checkpoints have their names.

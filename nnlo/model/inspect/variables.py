@@ -299,7 +299,7 @@ def list_own_variables(module: nn.Module) -> Iterator[Variable]:
 
 def _list_reached(members: Sequence[Member]) -> Iterator[Variable]:
     for path, owner, key, value, _ in select_values(members):
-        if isinstance(owner, tuple) and isinstance(value, (list, deque, set)):  # such as a default of an argument
+        if isinstance(owner, tuple) and isinstance(value, (list, deque, set)):  # which can change only in place
             yield Variable(path, {key: value}, key)
         if not _is_scope(owner) or _has_named_items(value) or (callable(value) and not is_generator(value)):
             continue

@@ -53,7 +53,7 @@ class WriteGuard:
         of_model: Iterable[Tensor],
     ) -> None:
         self.storages = set(map(find_storage, tensors))
-        self._of_model = {find_storage(tensor) for tensor in of_model if tensor.layout is torch.strided}
+        self._of_model = {find_storage(tensor) for tensor in of_model if _count_bytes(tensor)}
         # A view can be made writable only after its base.
         self._arrays = sorted(arrays, key=_count_bases)
         self._places = places

@@ -1,4 +1,4 @@
-"""Computes the batches of a worker's updates, one after the other; `part_step.py` computes each of them."""
+"""Computes the batches of a worker's updates, one after the other; `step/part.py` computes each of them."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import TrainingError
 from nnlo.model.inspect.state import describe_unfrozen
 from nnlo.observer import Observer
-from nnlo.roles.compute.attempt import BatchHook
-from nnlo.roles.compute.part_step import PartStep
 from nnlo.roles.compute.prefetch import Prefetcher
+from nnlo.roles.compute.step.attempt import BatchHook
+from nnlo.roles.compute.step.part import PartStep
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
 from nnlo.runtime.accelerator import device_generator, read_free_memory

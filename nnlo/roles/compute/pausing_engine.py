@@ -22,9 +22,9 @@ from nnlo.model.global_batch.step_group import list_warnings, read_part
 from nnlo.model.inspect.snapshot import Snapshot
 from nnlo.model.manual.step import ManualStep
 from nnlo.model.sync_norm.layers import BatchCounts, SyncNorms, list_norms
-from nnlo.roles.compute.attempt import BatchHook, Way
 from nnlo.roles.compute.engine import GradientEngine
 from nnlo.roles.compute.loss_joiner import describe_unequal_parts
+from nnlo.roles.compute.step.attempt import BatchHook, Way
 from nnlo.roles.compute.step_calls import LOSS_SCALE, WEIGHTS, NormCalls, StepCalls
 from nnlo.roles.compute.step_thread import StepThread
 from nnlo.roles.context import RankContext

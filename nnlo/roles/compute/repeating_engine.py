@@ -11,8 +11,8 @@ from nnlo.data.loader import Batch
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import TrainingError
 from nnlo.model.inspect.snapshot import Snapshot
-from nnlo.roles.compute.attempt import BatchHook
 from nnlo.roles.compute.engine import ComputeResult, GradientEngine
+from nnlo.roles.compute.step.attempt import BatchHook
 from nnlo.tensors.structure import clone_batch, list_arrays
 from nnlo.training.plan.job_plan import JobPlan
 

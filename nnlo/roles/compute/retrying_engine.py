@@ -22,11 +22,11 @@ from nnlo.logs import LOG
 from nnlo.model.inspect.snapshot import Snapshot
 from nnlo.model.manual.step import ManualStep
 from nnlo.model.sync_norm.layers import FullGraphError, list_norms
-from nnlo.roles.compute.attempt import BatchHook, Way
 from nnlo.roles.compute.division_guard import WARNED_BATCHES, WARNED_SHARE
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.pausing_engine import PausingEngine, T
 from nnlo.roles.compute.reducers import share_tree
+from nnlo.roles.compute.step.attempt import BatchHook, Way
 from nnlo.roles.compute.step_calls import CallsDiffer, NormCalls
 from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import RngState

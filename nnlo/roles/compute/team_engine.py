@@ -23,7 +23,6 @@ from nnlo.errors import DataError, PeerLost
 from nnlo.logs import EACH_TIME, LOG
 from nnlo.model.metric_sums import LEAST_PART_WEIGHT, update_weight
 from nnlo.model.sync_norm.layers import list_norms, without_process_group
-from nnlo.roles.compute.attempt import BatchHook
 from nnlo.roles.compute.batch_group import BatchGroup
 from nnlo.roles.compute.device_link import make_link
 from nnlo.roles.compute.device_reducers import DeviceMean
@@ -33,6 +32,7 @@ from nnlo.roles.compute.reducers import AllReduceMean, wait_for
 from nnlo.roles.compute.repeating_engine import RepeatingEngine
 from nnlo.roles.compute.retrying_engine import RetryingEngine, RetryingManualEngine
 from nnlo.roles.compute.stats import NO_FULL_REPORT, SIGNALLED, RoundStats, StatsAllGather
+from nnlo.roles.compute.step.attempt import BatchHook
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
 from nnlo.roles.team import LEADER

@@ -49,13 +49,13 @@ def run_pass(module: nn.Module, loss: Loss, batch: Batch, validates: bool = Fals
     return found
 
 
-class Outcome(NamedTuple):
+class Results(NamedTuple):
     """Some elements of all that the passes have given, and the `values` that they have left in the variables."""
 
     results: list[Tensor]
     values: dict[str, Any]
 
-    def differs_from(self, other: Outcome, tolerance: float) -> bool:
+    def differs_from(self, other: Results, tolerance: float) -> bool:
         if [one.shape for one in self.results] != [one.shape for one in other.results]:
             return True
         pairs = (
@@ -87,7 +87,7 @@ class Experiments:
         self.can_tell = bool(self.usual and self.usual.results)
         self._tolerance: float | None = None
 
-    def observe(self, variables: Iterable[Variable], change: Change) -> Outcome | None:
+    def observe(self, variables: Iterable[Variable], change: Change) -> Results | None:
         """Change these variables, and run two passes of training and one of validation; None if the step fails."""
 
         def apply() -> None:
@@ -106,10 +106,10 @@ class Experiments:
             apply()
             with suppress(Exception):  # the step may be meant only for training
                 results += [sample_elements(one) for one in self._run(validates=True) if is_array(one)]
-            return Outcome(results, values)
+            return Results(results, values)
         return None
 
-    def has_effect(self, outcome: Outcome | None, least: float = 0.0) -> bool:
+    def has_effect(self, outcome: Results | None, least: float = 0.0) -> bool:
         """Whether the results differ from the usual ones, by more than the share `least`, and not by chance."""
         assert self.usual is not None
         if outcome is None or not outcome.differs_from(self.usual, least):
@@ -122,7 +122,7 @@ class Experiments:
 
     def find_read(
         self, variables: Sequence[Variable], change: Change, least: float = 0.0
-    ) -> tuple[list[Variable], Outcome | None]:
+    ) -> tuple[list[Variable], Results | None]:
         """Return those of `variables` whose `change` has an effect, and the outcome of changing them all.
 
         Variables with the same last name, as in the layers of one class, are tried together.

@@ -16,12 +16,12 @@ from nnlo.model.inspect.snapshot import Snapshot
 from nnlo.model.inspect.step_state import get_step_state
 from nnlo.model.precision import Overflow
 from nnlo.model.sync_norm.layers import FullGraphError
-from nnlo.roles.compute.attempt import Attempter, BatchHook, Way
 from nnlo.roles.compute.division_guard import PartGivenUp
 from nnlo.roles.compute.loss_joiner import UnjoinableParts
 from nnlo.roles.compute.reducers import share_tree
+from nnlo.roles.compute.step.attempt import Attempter, BatchHook, Way
+from nnlo.roles.compute.step.saver import StepSaver
 from nnlo.roles.compute.step_calls import CallsDiffer, Sequel
-from nnlo.roles.compute.step_saver import StepSaver
 from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import restart_rnn_dropout
 from nnlo.training.plan.job_plan import JobPlan

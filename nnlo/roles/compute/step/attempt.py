@@ -22,14 +22,14 @@ from nnlo.model.global_batch.same_random import SameNumbers
 from nnlo.model.global_batch.step_group import GatherContext
 from nnlo.model.manual.step import ManualStep
 from nnlo.model.metric_sums import update_weight
-from nnlo.roles.compute.closure_progress import ClosureProgress
 from nnlo.roles.compute.division_guard import DivisionGuard, LateGather, PartGivenUp
 from nnlo.roles.compute.late_results import DeviceTimer
 from nnlo.roles.compute.loss_joiner import LossJoiner
 from nnlo.roles.compute.norm_tracker import NormTracker
 from nnlo.roles.compute.prefetch import Prefetcher
+from nnlo.roles.compute.step.choice import make_step, plan_accumulation
+from nnlo.roles.compute.step.progress import ClosureProgress
 from nnlo.roles.compute.step_calls import StepCalls
-from nnlo.roles.compute.step_choice import make_step, plan_accumulation
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
 from nnlo.runtime.out_of_memory import OutOfDeviceMemory

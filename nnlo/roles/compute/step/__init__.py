@@ -1,0 +1,1 @@
+"""One batch on one worker: `attempt.py` runs the step once, and `part.py` decides when it is taken back."""
