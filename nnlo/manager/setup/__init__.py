@@ -13,7 +13,7 @@ inner optimizers (`optim/saved_state.py`) and nested schedulers (`checkpoint/sch
 module has a `TrainerStandIn` during the run (`manager/setup/lightning.py`).
 
 A worker's probe and its trials return to one copy of the model (`SavedState` in `model/inspect/state.py`),
-and of the variables that its code reads (`manager/setup/reachable.py`). Large arrays among these are guarded instead
+and of the variables that its code reads (`model/inspect/snapshot.py`). Large arrays among these are guarded instead
 of copied (`model/inspect/write_guard.py`). With an iterator, nnlo makes no trial, and logs why. No backward pass runs
 in eval mode, which cuDNN's recurrent layers refuse
 (`model/inspect/trial_modes.py`). On a GPU, an index out of range must not reach its kernel
@@ -30,8 +30,9 @@ also shows the metrics that label, and by its shapes which axis has the classes 
 
 - The step (`manager/setup/probe.py`). Passes: one on a few samples; two if the model has buffers or frozen parameters;
   one more for validation. What the step returns and changes decides the layout of messages.
-- Plain attributes (`manager/setup/attributes.py`). Passes: two to five on those samples. They tell state from caches.
-  Skipped if the step's probe has changed no attribute.
+- Attributes and other variables (`manager/setup/variables/`). Passes on those samples: six to see how they change,
+  three for each experiment that shows what reads them, and one for counters. Skipped if the step's probe has changed
+  none. The training repeats the experiments for what each worker keeps apart (`manager/setup/variables/late.py`).
 - A model that calls `nnlo.gather`, with a loss function (`manager/setup/division/loss_inputs.py`). Passes: two on a few
   samples. They show whether the outputs are gathered already.
 - A batch and its two parts (`manager/setup/division/trial.py`). Passes: three with a backward pass, the work of two

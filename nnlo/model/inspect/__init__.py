@@ -1,9 +1,10 @@
 """Looks into the objects of the user: what they hold, what changes in them, and how to undo it.
 
+`step_state.py` lists what a step changes, and `snapshot.py` saves and restores it. `state.py` runs probes within both.
+
 Only these modules outside `check/` and this package walk the user's objects:
 
-- `manager/setup/reachable.py`: to undo the probes of the loss, and to find the loss modules that keep state.
-- `manager/setup/division/variables.py`: to put back what a step has changed, before that step is run once more.
+- `manager/setup/reachable.py`: to find the loss modules that keep state.
 - `manager/setup/held_generators.py`: to keep nnlo's own reads from advancing the user's generators and streams.
 - `roles/attributes.py`, `roles/coordinator/controller.py`: to send what a callback changes on rank 0 to the workers.
 - `validation/dispatcher.py`, `validation/rounds.py`: to see whether a validation changes the model, so that
@@ -17,7 +18,7 @@ Only these places outside `check/` look into the interpreter, or at the identity
 
 - `model/inspect/settings.py` reads the names in a function's bytecode, and its closure. Users write
   callbacks that assign to globals and closures, which must reach the workers. A resume tells an edited function of a
-  scheduler from one whose variables the training has changed.
+  scheduler from one whose variables the training has changed. A repeated step must not count twice in them.
 - `loop/data/queue.py` reads reference counts. A batch that the script has dropped is freed, and dicts and lists have no
   weak references.
 - `tensors/gather/parts.py` reads whether a list has the very tensors of one in the batch. A list of the batch

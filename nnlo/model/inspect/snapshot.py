@@ -21,7 +21,7 @@ from nnlo.model.inspect.object_state import ObjectState
 from nnlo.model.inspect.reachable import list_parts, select_values
 from nnlo.model.inspect.saved_tensors import LARGE, SavedTensor, has_escaped, has_lazy_tensors
 from nnlo.model.inspect.saved_values import MUTABLE, Copies, SavedBuffers, SavedVariable, restore_content
-from nnlo.model.inspect.settings import assign_setting
+from nnlo.model.inspect.settings import find_place
 from nnlo.model.inspect.variables import Trait, Variable, list_arrays
 from nnlo.model.inspect.walker import MOST_ELEMENTS, SCALARS, Member, is_holder, is_writer, list_members, walk
 from nnlo.model.inspect.write_guard import WriteGuard, plan_guard
@@ -189,7 +189,8 @@ class Snapshot:
                 self._undo.append(partial(_restore_gradient, value, value.grad, structure.clone_batch(value.grad)))
         for scope in {id(member.owner): member.owner for member in members}.values():
             if inspect.isroutine(scope) or isinstance(scope, (type, ModuleType)):
-                self._undo.append(partial(_restore_scope, scope, list_parts("", scope)))
+                keys = list_parts("", getattr(scope, "__func__", scope))
+                self.add_variables(Variable(key, *find_place(scope, key)) for key in keys)
         self.add_contents(vars(value) for value in values if inspect.isfunction(value))
         return guard
 
@@ -225,14 +226,6 @@ def _restore_gradient(tensor: Tensor, gradient: Tensor | None, values: Any) -> N
     tensor.grad = gradient
     if gradient is not None:
         gradient.detach().copy_(values.detach())
-
-
-def _restore_scope(scope: Any, saved: dict[Any, Any]) -> None:
-    """Give the variables of a function, a class or a Python module their saved values."""
-    present = list_parts("", scope)
-    for key, value in saved.items():
-        if present.get(key, value) is not value:
-            assign_setting(scope, key, None, value)
 
 
 def _iter_nested(owners: Sequence[nn.Module]) -> Iterator[object]:

@@ -34,7 +34,7 @@ from nnlo.model.inspect.variables import MISSING, Trait, Variable, find_variable
 from nnlo.model.inspect.walker import MOST_ELEMENTS, Member, is_users, refill
 from nnlo.tensors.attributes import ATTRIBUTE_PREFIX, read_attributes
 from nnlo.tensors.extra_state import DEVICE_MARK, Decoder, Encoder
-from nnlo.tensors.loss_modules import LossTurn, Turn
+from nnlo.tensors.loss_modules import LossTurn, Turn, is_of_loss
 from nnlo.tensors.named import compute_spot_checksum
 from nnlo.tensors.placement import deep_copy, device_of
 
@@ -76,9 +76,9 @@ def is_extra_state(traits: Trait) -> bool:
 
 
 def _is_repeated(traits: Trait) -> bool:
-    if is_needed(traits) or Trait.RESIZED in traits:
+    if is_needed(traits):
         return True
-    is_costly = Trait.ROWS in traits or Trait.LARGE | Trait.WRITTEN in traits
+    is_costly = Trait.BUFFER not in traits and (Trait.ROWS in traits or Trait.LARGE | Trait.WRITTEN in traits)
     return bool(traits & (Trait.MOVING | Trait.SAMPLED | Trait.UNSORTED)) and not is_costly
 
 
@@ -159,7 +159,8 @@ class StepState:
         def is_skipped(variable: Variable) -> bool:
             if is_counter(variable.traits):  # which may be what a sum is divided by
                 return variable.has(Trait.READ) and variable.has(Trait.ATTRIBUTE) and id(variable.table) in sums
-            if variable.has(Trait.TENSOR) and variable.has(Trait.ATTRIBUTE | Trait.BUFFER):
+            is_own_tensor = variable.has(Trait.TENSOR) and variable.has(Trait.ATTRIBUTE | Trait.BUFFER)
+            if is_own_tensor and not variable.has(Trait.UNSORTED):  # else it may be a cache, which has grown
                 return True
             return variable.has(Trait.READ | Trait.NETWORK) and not variable.has(Trait.GENERATOR)
 
@@ -231,13 +232,17 @@ class StepState:
         if names.keys() - found.keys():  # the pass has created the object that has them
             found = find_variables(self.module, self.list_members(), names)
         followed = {key.removeprefix(ATTRIBUTE_PREFIX): value for key, value in read_attributes(self.module).items()}
-        late = {name: value for name, value in followed.items() if name not in self.traits}
+        late = {name: value for name, value in followed.items() if not self.is_sorted(name)}
         return late | {name: found[name].value for name in names if name in found}
+
+    def is_sorted(self, name: str) -> bool:
+        """Whether the set-up has found out how the variable of this name changes."""
+        return Trait.UNSORTED not in self.traits.get(name, Trait.UNSORTED)
 
     def is_log(self, buffer: str) -> bool:
         """Whether the buffer of this name is one of a loss, and nothing reads what it keeps of the samples."""
         traits = self.traits.get(buffer, Trait.NONE)
-        return not is_alike(traits) and Trait.READ not in traits
+        return is_of_loss(buffer) and not is_alike(traits) and Trait.READ not in traits
 
     def forget_rows(self) -> None:
         """Give the variables that carry the rows of the last batch their values from before the training."""

@@ -37,7 +37,7 @@ from nnlo.tensors.attributes import find_attribute
 from nnlo.tensors.loss_modules import is_of_loss
 from nnlo.tensors.module_state import describe_entry
 from nnlo.tensors.named import compute_checksum, name_parameters, named_owners, named_tensors, saved_name
-from nnlo.torch_compat import non_persistent_buffers, own_buffers, own_parameters
+from nnlo.torch_compat import own_buffers, own_parameters
 
 #: The value of a variable that does not exist.
 MISSING: Any = object()
@@ -135,6 +135,11 @@ class Variable(NamedTuple):
         return None if self.value is MISSING else describe_entry(self.read())
 
 
+def is_models_buffer(name: str, traits: Trait) -> bool:
+    """Whether a variable is one of the model's own buffers, which messages carry as long as it keeps its shape."""
+    return Trait.BUFFER in traits and not is_of_loss(name)
+
+
 def list_leaves(value: Any, most: int = MOST_ITEMS, levels: int = _MOST_LEVELS) -> list[Any]:
     """The value, or what lies in its containers: of a long one, the last `most` items."""
     if not (levels and isinstance(value, CONTAINERS)):
@@ -220,7 +225,7 @@ class Marks:
         for variable in variables:
             is_written = variable.has(Trait.NETWORK) and is_array(variable.value) and variable.value in written
             if is_written or _mark(variable) != self._marks.get(variable.name, []):
-                is_resized = variable.has(Trait.BUFFER) and not is_of_loss(variable.name)
+                is_resized = is_models_buffer(variable.name, variable.traits)
                 traits = guess_traits(variable.value) | (Trait.RESIZED if is_resized else Trait.NONE)
                 changed.append(variable._replace(traits=variable.traits | traits))
         return changed
@@ -230,7 +235,7 @@ def _mark(variable: Variable) -> list[Any]:
     value = variable.value
     if value is MISSING or isinstance(value, nn.Parameter):
         return []
-    if variable.has(Trait.BUFFER) and not is_of_loss(variable.name):  # messages carry it as long as it keeps its shape
+    if is_models_buffer(variable.name, variable.traits):
         return [value.shape] if is_array(value) else []
     length = len(value) if isinstance(value, CONTAINERS) else None
     return [length, *map(_mark_leaf, list_leaves(value, MOST_ELEMENTS))]
@@ -286,10 +291,8 @@ def list_own_variables(module: nn.Module) -> Iterator[Variable]:
         yield Variable(f"{name}.requires_grad", AttributeTable(parameter), "requires_grad", Trait.TRAINABLE)
     for path, owner in named_owners(module):
         buffers = own_buffers(owner)
-        caches = () if is_of_loss(path) else non_persistent_buffers(owner)
         for name in buffers if isinstance(buffers, dict) else ():
-            if name not in caches:
-                yield Variable(saved_name(f"{path}.{name}".lstrip(".")), buffers, name, Trait.BUFFER)
+            yield Variable(saved_name(f"{path}.{name}".lstrip(".")), buffers, name, Trait.BUFFER)
     for path, holder in () if adapter_of(module).is_keras else list_holders(module):  # Keras keeps state in variables
         traits = Trait.METRIC if is_metric(holder) else Trait.ATTRIBUTE
         for name, value in list_attributes(holder).items():

@@ -366,6 +366,17 @@ class Carrier(nn.Module):
         return x
 
 
+class CarrierInBuffer(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("rows", None, persistent=False)
+
+    def forward(self, x):
+        x = x if self.rows is None or len(self.rows) != len(x) else x + 0.5 * self.rows
+        self.rows = x.detach()
+        return x
+
+
 class Bank(nn.Module):
     """Compares each row with all rows of the last batch."""
 
@@ -389,7 +400,7 @@ class Positions(nn.Module):
 
 @pytest.mark.parametrize(
     ("layer", "samples", "needs_whole"),
-    [(Carrier, 48, False), (Carrier, 47, True), (Bank, 48, True), (Positions, 47, False)],
+    [(Carrier, 48, False), (Carrier, 47, True), (CarrierInBuffer, 48, False), (Bank, 48, True), (Positions, 47, False)],
 )
 def test_rows_of_earlier_batches_give_the_result_of_one_process(layer, samples, needs_whole, tmp_path):
     for epochs in (2, 4):

@@ -34,7 +34,7 @@ def plan_late_check(job: JobPlan, context: RankContext) -> Callable[[], None] | 
 
 
 def _is_apart(traits: Trait) -> bool:
-    is_unread = Trait.CARRIED in traits and not traits & (Trait.READ | Trait.ROWS)
+    is_unread = Trait.CARRIED in traits and not traits & (Trait.READ | Trait.ROWS | Trait.RESIZED)
     return is_unread and not is_alike(traits) and bool(traits & (Trait.ATTRIBUTE | Trait.BUFFER))
 
 

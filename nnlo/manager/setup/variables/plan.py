@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.model.inspect.saved_tensors import LARGE
 from nnlo.model.inspect.step_state import get_step_state, has_own_rows, is_extra_state, is_needed
-from nnlo.model.inspect.variables import Trait, is_array, list_own_variables
+from nnlo.model.inspect.variables import Trait, is_array, is_models_buffer, list_own_variables
 from nnlo.tensors.attributes import follow_attributes
 from nnlo.tensors.flat import Layout
 from nnlo.training.plan.job_plan import JobPlan
@@ -24,7 +24,7 @@ def find_obstacle(job: JobPlan, module: nn.Module, data: TrainingDataPlan, calls
                     f"'{name}' carries a state for each row of a batch, and the rows of a worker may change: give "
                     "batches of one size, as with drop_last=True, and no automatic shares or sample sizes"
                 )
-        elif Trait.READ in traits and not calls_gather:
+        elif Trait.READ in traits and not (calls_gather or is_models_buffer(name, traits)):
             is_log = Trait.GROWING in traits and traits & (Trait.SAMPLED | Trait.SIZED)
             if is_log or Trait.ROWS | Trait.MIXED in traits:
                 return f"the step reads what '{name}' keeps of earlier batches: fill it from nnlo.gather(x)"
@@ -55,7 +55,7 @@ def follow_state(job: JobPlan, module: nn.Module, layout: Layout) -> None:
 
     tensors = {one.name: one.value for one in list_own_variables(module) if one.has(Trait.ATTRIBUTE)}
     tensors = {name: value for name, value in tensors.items() if type(value) is Tensor and is_array(value)}
-    constants = tensors.keys() - state.traits.keys()
+    constants = {name for name in tensors if not state.is_sorted(name)}
     learnt = select(is_learnt)
     needed = select(lambda traits: is_needed(traits) and not has_own_rows(traits))
     counts = select(lambda traits: Trait.MOVING in traits and not traits & (Trait.TENSOR | Trait.INDEX))

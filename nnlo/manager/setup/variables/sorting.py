@@ -45,6 +45,8 @@ from nnlo.tensors.structure import map_tensors
 
 #: The relative change of the weights, after which a moving average of them moves.
 _SHIFT = 0.01
+#: Variables of these kinds need no further pass.
+_KNOWN = Trait.NETWORK | Trait.TRAINABLE | Trait.METRIC
 _OF_MODEL = Trait.ATTRIBUTE | Trait.BUFFER
 
 
@@ -69,7 +71,7 @@ def sort_variables(state: SavedState, loss: Loss, batch: Batch, changed: Sequenc
     """Return the traits of the `changed` variables, by their names. This leaves no trace."""
     step_state = get_step_state(state.module)
     traits = {variable.name: variable.traits for variable in changed}
-    names = {name: known & _OF_MODEL for name, known in traits.items() if _needs_sorting(name, known)}
+    names = {name: known & _OF_MODEL for name, known in traits.items() if not known & _KNOWN}
     has_iterator = bool(names and find_iterator(step_state.list_members()))
     if has_iterator:  # each pass takes an item from it
         names = {name: known for name, known in names.items() if known}
@@ -84,11 +86,6 @@ def sort_variables(state: SavedState, loss: Loss, batch: Batch, changed: Sequenc
     } & traits.keys():
         traits[name] |= Trait.READ | Trait.MIXED
     return traits
-
-
-def _needs_sorting(name: str, traits: Trait) -> bool:
-    is_models_buffer = Trait.BUFFER in traits and not is_of_loss(name)
-    return not (is_models_buffer or traits & (Trait.NETWORK | Trait.TRAINABLE | Trait.METRIC))
 
 
 class _Sorting:
@@ -274,7 +271,7 @@ class _Sorting:
         for name, traits in self._traits.items():
             is_carried = Trait.MOVING | Trait.TENSOR | Trait.ATTRIBUTE in traits
             is_log = bool(traits & (Trait.ROWS | Trait.GROWING | Trait.METER))
-            self._add(name, Trait.READ, (is_carried and not is_log) or Trait.BUFFER in traits)
+            self._add(name, Trait.READ, (is_carried and not is_log) or (Trait.BUFFER in traits and is_of_loss(name)))
             self._add(name, Trait.GATE, is_counter(traits))
 
 
