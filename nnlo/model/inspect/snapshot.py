@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from copy import copy
 from functools import partial
 from types import ModuleType
 from typing import Any, Self
@@ -137,7 +136,7 @@ class Snapshot:
 
     def add_contents(self, containers: Iterable[Any]) -> Self:
         """Add which objects these containers hold."""
-        self._undo += [partial(restore_content, container, copy(container)) for container in containers]
+        self._undo.append(partial(_restore_contents, [(container, container.copy()) for container in containers]))
         return self
 
     def add_attributes(self, module: nn.Module, tensors: Iterable[Tensor] = (), is_deep: bool = False) -> Self:
@@ -200,6 +199,12 @@ def _clone_side(side: Any, device: torch.device) -> Any:
     if device.type != "cpu" and all(getattr(array, "is_cpu", True) for array in structure.list_arrays(side)):
         return side
     return side.clone() if type(side) is Tensor else structure.clone_batch(side)
+
+
+def _restore_contents(saved: Sequence[tuple[Any, Any]]) -> None:
+    for container, content in saved:
+        if container or content:  # most are a module's empty tables of hooks
+            restore_content(container, content)
 
 
 def _restore_numbers(table: dict[Any, Any], saved: dict[Any, Any]) -> None:

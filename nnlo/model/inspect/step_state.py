@@ -30,12 +30,21 @@ from nnlo.model.inspect.reachable import find_iterator, list_reachable
 from nnlo.model.inspect.saved_values import MUTABLE
 from nnlo.model.inspect.settings import AttributeTable, find_place
 from nnlo.model.inspect.snapshot import Snapshot
-from nnlo.model.inspect.variables import MISSING, Trait, Variable, find_variables, is_array, list_variables
+from nnlo.model.inspect.variables import (
+    MISSING,
+    Trait,
+    Variable,
+    find_variables,
+    is_array,
+    list_networks,
+    list_trainable,
+    list_variables,
+)
 from nnlo.model.inspect.walker import MOST_ELEMENTS, Member, is_users, refill
 from nnlo.tensors.attributes import ATTRIBUTE_PREFIX, read_attributes
 from nnlo.tensors.extra_state import DEVICE_MARK, Decoder, Encoder
 from nnlo.tensors.loss_modules import LossTurn, Turn, is_of_loss
-from nnlo.tensors.named import compute_spot_checksum
+from nnlo.tensors.named import compute_spot_checksum, named_tensors
 from nnlo.tensors.placement import deep_copy, device_of
 
 #: The attribute in which a module may list those of its tensors, attributes and submodules that change in training.
@@ -179,8 +188,9 @@ class StepState:
         self._parts = parts
         self._sort()
         self._first_rows = [(variable, variable.value) for variable in self.select(has_own_rows)]
-        kinds = Trait.NETWORK | Trait.TRAINABLE
-        unseen = [one for one in self.list_variables() if one.has(kinds) and one.name not in self.traits]
+        of_model = set(named_tensors(self.module).values())
+        others = [one for one in list_networks(self.list_members()) if one.value not in of_model]
+        unseen = [one for one in (*others, *list_trainable(self.module)) if one.name not in self.traits]
         self._watched = [(variable, _describe_watched(variable)) for variable in unseen]
         if self._own_turn:  # virtual ranks have their own models, but share the user's functions
             for variable in self.select(is_needed):

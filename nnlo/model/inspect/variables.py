@@ -60,6 +60,7 @@ class Trait(Flag):
     UNSORTED = auto()  # a step has changed it, and no further pass has shown how
     TENSOR = auto()  # it holds tensors or arrays
     GENERATOR = auto()  # it is a random generator
+    TEXT = auto()  # it is a string
     LARGE = auto()  # one of its tensors is
     RESIZED = auto()  # it is a buffer that no longer fits its place in a message
     WRITTEN = auto()  # its tensors change in place
@@ -91,7 +92,7 @@ class Variable(NamedTuple):
 
     def has(self, traits: Trait) -> bool:
         """Whether it has any of these."""
-        return bool(self.traits & traits)
+        return bool(self.traits._value_ & traits._value_)  # five times as fast as a flag's own `&`
 
     @property
     def value(self) -> Any:
@@ -197,6 +198,8 @@ def guess_traits(value: Any) -> Trait:
     if list_arrays(value):
         is_large = any(np.prod(array.shape) >= LARGE for array in list_arrays(value))
         return Trait.UNSORTED | Trait.TENSOR | Trait.WRITTEN | (Trait.LARGE if is_large else Trait.NONE)
+    if isinstance(value, str):
+        return Trait.UNSORTED | Trait.TEXT
     if is_generator(value):
         return Trait.UNSORTED | Trait.GENERATOR
     return Trait.UNSORTED | Trait.GROWING if type(value) is list and len(value) > MOST_ELEMENTS else Trait.UNSORTED
@@ -233,6 +236,8 @@ class Marks:
 
 def _mark(variable: Variable) -> list[Any]:
     value = variable.value
+    if type(value) in SCALARS:
+        return [] if value is None and variable.has(Trait.BUFFER) else [repr(value)]
     if value is MISSING or isinstance(value, nn.Parameter):
         return []
     if is_models_buffer(variable.name, variable.traits):
@@ -253,7 +258,7 @@ def _mark_leaf(leaf: Any) -> Any:
 
 def list_variables(module: nn.Module, members: Sequence[Member]) -> list[Variable]:
     """The variables of the model and of its loss modules, and those among the `members` that its step can reach."""
-    own = list(list_own_variables(module))
+    own = [*list_trainable(module), *_list_buffers(module), *list_attribute_variables(module)]
     wholes = {id(variable.value) for variable in own if isinstance(variable.value, dict)}
     reached = [variable for variable in _list_reached(members) if id(variable.table) not in wholes]
     of_model = {tensor for name, tensor in named_tensors(module).items() if not is_of_loss(name)}
@@ -285,14 +290,15 @@ def find_variables(module: nn.Module, members: Sequence[Member], traits: Mapping
     return found
 
 
-def list_own_variables(module: nn.Module) -> Iterator[Variable]:
-    """The `requires_grad`, the buffers and the plain attributes of the model and of its loss modules."""
-    for name, parameter in name_parameters(module).items():
-        yield Variable(f"{name}.requires_grad", AttributeTable(parameter), "requires_grad", Trait.TRAINABLE)
+def _list_buffers(module: nn.Module) -> Iterator[Variable]:
     for path, owner in named_owners(module):
         buffers = own_buffers(owner)
         for name in buffers if isinstance(buffers, dict) else ():
             yield Variable(saved_name(f"{path}.{name}".lstrip(".")), buffers, name, Trait.BUFFER)
+
+
+def list_attribute_variables(module: nn.Module) -> Iterator[Variable]:
+    """The plain attributes of the model and of its loss modules."""
     for path, holder in () if adapter_of(module).is_keras else list_holders(module):  # Keras keeps state in variables
         traits = Trait.METRIC if is_metric(holder) else Trait.ATTRIBUTE
         for name, value in list_attributes(holder).items():
@@ -300,8 +306,22 @@ def list_own_variables(module: nn.Module) -> Iterator[Variable]:
                 yield Variable(f"{path}.{name}".lstrip("."), vars(holder), name, traits)
 
 
+def list_trainable(module: nn.Module) -> Iterator[Variable]:
+    """The `requires_grad` of each parameter."""
+    for name, parameter in name_parameters(module).items():
+        yield Variable(f"{name}.requires_grad", AttributeTable(parameter), "requires_grad", Trait.TRAINABLE)
+
+
+def list_networks(members: Sequence[Member]) -> list[Variable]:
+    """The parameters and buffers among the `members`, which belong to other networks than the model."""
+    tensors = [member for member in members if isinstance(member.value, Tensor)]
+    return [variable for variable in _list_reached(tensors) if variable.has(Trait.NETWORK)]
+
+
 def _list_reached(members: Sequence[Member]) -> Iterator[Variable]:
     for path, owner, key, value, _ in select_values(members):
+        if isinstance(value, nn.Module):
+            continue
         if isinstance(owner, tuple) and isinstance(value, (list, deque, set)):  # which can change only in place
             yield Variable(path, {key: value}, key)
         if not _is_scope(owner) or _has_named_items(value) or (callable(value) and not is_generator(value)):

@@ -419,8 +419,9 @@ class CollectiveWorker(PeerWorker):
 
     async def _reduce(self, stats: list[RoundStats]) -> Tensor | None:
         has_result = await self._group.combine_buffers(stats)
-        ends_epoch = self._job.step_batches > 1 and not any(worker.has_batches for worker in stats)
-        await self._group.catch_up(stats, may_have_rested=ends_epoch)
+        if self._engine.keeps_up:
+            ends_epoch = self._job.step_batches > 1 and not any(worker.has_batches for worker in stats)
+            await self._group.catch_up(stats, may_have_rested=ends_epoch)
         return await self._combine(stats) if has_result else None
 
     async def _combine(self, stats: list[RoundStats]) -> Tensor:

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.model.inspect.saved_tensors import LARGE
 from nnlo.model.inspect.step_state import get_step_state, has_own_rows, is_extra_state, is_needed
-from nnlo.model.inspect.variables import Trait, is_array, is_models_buffer, list_own_variables
+from nnlo.model.inspect.variables import Trait, is_array, is_models_buffer, list_attribute_variables
 from nnlo.tensors.attributes import follow_attributes
 from nnlo.tensors.flat import Layout
 from nnlo.training.plan.job_plan import JobPlan
@@ -53,7 +53,7 @@ def follow_state(job: JobPlan, module: nn.Module, layout: Layout) -> None:
         is_tensor = bool(traits & (Trait.TENSOR | Trait.UNSORTED)) and Trait.ROWS not in traits
         return is_tensor and (Trait.READ in traits or is_average)
 
-    tensors = {one.name: one.value for one in list_own_variables(module) if one.has(Trait.ATTRIBUTE)}
+    tensors = {one.name: one.value for one in list_attribute_variables(module) if one.has(Trait.ATTRIBUTE)}
     tensors = {name: value for name, value in tensors.items() if type(value) is Tensor and is_array(value)}
     constants = {name for name in tensors if not state.is_sorted(name)}
     learnt = select(is_learnt)

@@ -71,7 +71,9 @@ def sort_variables(state: SavedState, loss: Loss, batch: Batch, changed: Sequenc
     """Return the traits of the `changed` variables, by their names. This leaves no trace."""
     step_state = get_step_state(state.module)
     traits = {variable.name: variable.traits for variable in changed}
-    names = {name: known & _OF_MODEL for name, known in traits.items() if not known & _KNOWN}
+    # A text is a setting, such as the kind of problem that a model notes at its first batch.
+    unknown = [one for one in changed if not (one.has(_KNOWN) or one.has(Trait.TEXT))]
+    names = {variable.name: variable.traits & _OF_MODEL for variable in unknown}
     has_iterator = bool(names and find_iterator(step_state.list_members()))
     if has_iterator:  # each pass takes an item from it
         names = {name: known for name, known in names.items() if known}
@@ -106,11 +108,15 @@ class _Sorting:
         self._loss = loss
         self._batch = batch
         self._traits = dict(places)
+        self._fixed: dict[str, Variable] = {}  # the variables, if no pass replaces the objects that have them
         self._first_values: dict[str, Any] = {}
         self._row_axes: dict[str, list[int]] = {}
 
     def run(self, can_repeat: bool) -> dict[str, Trait]:
         start = self._find()
+        are_nested = any(name.rpartition(".")[0] in self._traits for name in self._traits)
+        if start.keys() == self._traits.keys() and not are_nested:
+            self._fixed = start
         self._first_values = {name: _copy_container(variable.value) for name, variable in start.items()}
         first_seen = self._observe(start)
         self._compare_batches(first_seen)
@@ -128,6 +134,8 @@ class _Sorting:
 
     def _find(self) -> dict[str, Variable]:
         """The variables where they are now: a pass may create the object that has them."""
+        if self._fixed:
+            return {name: variable._replace(traits=self._traits[name]) for name, variable in self._fixed.items()}
         return find_variables(self._module, get_step_state(self._module).list_members(), self._traits)
 
     def _add(self, name: str, trait: Trait, is_true: object = True) -> None:
