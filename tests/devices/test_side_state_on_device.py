@@ -3,6 +3,7 @@
 import pytest
 
 from nnlo.comm.virtual import VirtualWorld
+from tests.support import step_state
 from tests.support.side_state import (
     LOSSES,
     ClassCounts,
@@ -46,3 +47,11 @@ def test_a_resume_gives_the_unbroken_run(device, tmp_path, layer, ranks):
     options = {"checkpoint": tmp_path, "restore": "auto"}
     fit(layer, ClassCounts, epochs=1, **options, **place(ranks, device))
     assert_plain(fit(layer, ClassCounts, **options, **place(ranks, device)), train_plainly(layer, ClassCounts))
+
+
+@pytest.mark.parametrize("kind", step_state.KINDS)
+@pytest.mark.parametrize(
+    ("cause", "ranks"), [("nan", 1), ("nan", 3), ("overflow", 1), ("resume", 1), ("empty part", 3)]
+)
+def test_a_steps_variables_are_as_in_a_plain_loop(device, cause, ranks, kind, tmp_path):
+    step_state.check(cause, kind, tmp_path, **place(ranks, device))

@@ -72,6 +72,24 @@ def test_a_frozen_layer_in_the_optimizer_costs_no_wait():
     assert measure_fit(None, make, optimizer=loops.momentum_sgd)[0] == 1
 
 
+def test_tensors_that_a_skipped_step_would_put_back_cost_no_wait():
+    from tests.support.device_waits import measure_fit
+
+    class Averages(torch.nn.Module):
+        mean = 0.0
+
+        def __init__(self):
+            super().__init__()
+            self.register_buffer("passes", torch.tensor(0))
+
+        def forward(self, x):
+            self.passes += 1
+            self.mean = 0.9 * self.mean + 0.1 * x.detach().mean(0)
+            return x - self.mean
+
+    assert measure_fit(None, lambda: torch.nn.Sequential(Averages(), loops.network()))[0] == 1
+
+
 def test_an_unused_parameter_costs_one_process_one_wait_a_step():
     from tests.support.device_waits import measure_fit, with_unused_parameter
 

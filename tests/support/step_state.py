@@ -56,7 +56,7 @@ def number_attribute(model):
 
 
 def tensor_attribute(model):
-    model.written, model.replaced = torch.zeros(()), torch.zeros(2)
+    model.written, model.replaced = model.last.bias.new_zeros(()), model.last.bias.new_zeros(2)
 
     def advance(model, x):
         model.written += 0.05
@@ -164,7 +164,7 @@ def root_of_mean(output, labels):
     return (output - labels).square().mean().sqrt()
 
 
-def build(cause, kind):
+def build(cause, kind, device="cpu"):
     """Return a model, and the arguments of `fit` that compute its loss."""
 
     class Model(nn.Module):
@@ -173,7 +173,7 @@ def build(cause, kind):
             self.first, self.last = nn.Linear(4, 4), nn.Linear(4, 2)
             self.norm = nn.BatchNorm1d(4) if cause in ("other layers", "fullgraph") else nn.Identity()
 
-        @torch.autocast("cpu", enabled=False)
+        @torch.autocast(torch.device(device).type, enabled=False)
         def forward(self, x):
             is_flagged = x[:, 0] > 10
             factor = advance(self, x) if self.training else 1
@@ -197,7 +197,7 @@ def build(cause, kind):
         return loss
 
     torch.manual_seed(0)
-    model = Model()
+    model = Model().to(device)
     advance = kind(model)
     return model, {"loss": root_of_mean} if cause == "unjoinable" else {"step": step}
 
@@ -235,9 +235,9 @@ def check(cause, kind, folder, **options):
     if cause == "resume":
         options |= {"checkpoint": folder, "restore": "auto"}
     for epochs in (1, EPOCHS) if cause == "resume" else (EPOCHS,):
-        model, objective = build(cause, kind)
+        model, objective = build(cause, kind, options.get("device", "cpu"))
         history = nnlo.fit(model, make_loader(cause), epochs=epochs, **objective, **options)
-    torch.testing.assert_close(model.state_dict(), train_plainly(cause, kind).state_dict(), rtol=1e-4, atol=1e-5)
+    torch.testing.assert_close(model.cpu().state_dict(), train_plainly(cause, kind).state_dict(), rtol=1e-4, atol=1e-5)
     assert [entry["refused"] for entry in history["epochs"]] == [cause == "nan"] * EPOCHS
     assert any("whole" in text for text in history.get("warnings", [])) == (cause == "unjoinable")
     if cause == "fullgraph":

@@ -432,3 +432,17 @@ def test_a_step_that_unfreezes_a_layer_is_refused(first_step, error, ranks):
 
     with pytest.raises(error, match=r"the step has unfrozen '0\.weight'"):
         fit(model, step, ranks)
+
+
+def test_a_checkpoint_resumes_whose_layout_lacks_a_layer_that_the_first_step_freezes(tmp_path):
+    """Up to 0.16.0, the probe left such a layer frozen, as if it had been built so."""
+
+    def step(model, batch):
+        model[0].requires_grad_(False)
+        return mse(model, batch)
+
+    earlier, model = network(), network()
+    earlier[0].requires_grad_(False)
+    fit(earlier, step, 1, epochs=2, checkpoint=tmp_path)
+    fit(model, step, 3, restore=tmp_path)
+    assert_same(model, train_plainly(network(), step))
