@@ -121,7 +121,8 @@ def body_a_count_in_an_array_is_a_state(comm):
             self.counts = np.zeros(1)
 
         def forward(self, x):
-            self.counts += len(x)
+            if not self.training:
+                self.counts += len(x)
             return super().forward(x)
 
     assert "the model keeps a state" in compare(comm, (180, 30, 30), build=Counting)

@@ -52,7 +52,7 @@ def body_an_estimate_becomes_the_scale_on_all_ranks(comm, layout, first_worker):
         resumed = fit(comm, quantised(100), 2, **options)[1][0]
     steps = comm.bcast(first.seen, root=first_worker)
     assert steps > 0
-    assert resumed.seen == 100
+    assert steps < comm.bcast(resumed.seen, root=first_worker) <= 16  # it goes on estimating, as in an unbroken run
     assert resumed.value.item() == pytest.approx(0.9**steps, abs=1e-4)
 
 

@@ -68,7 +68,7 @@ def tensor_attribute(model):
 
 def buffers(model):
     model.register_buffer("steps", torch.tensor(0))
-    model.register_buffer("level", torch.zeros(()))
+    model.register_buffer("level", model.last.bias.new_zeros(()))
 
     def advance(model, x):
         model.steps += 1
@@ -156,6 +156,10 @@ CAUSES = {
 ON_ONE_RANK = list(CAUSES)[:5]
 
 
+def choose_dtype(cause):
+    return torch.float32 if cause == "overflow" else torch.float64
+
+
 def overflow(gradient):
     return gradient * torch.inf if gradient.abs().max() > 3000 else gradient
 
@@ -197,14 +201,14 @@ def build(cause, kind, device="cpu"):
         return loss
 
     torch.manual_seed(0)
-    model = Model().to(device)
+    model = Model().to(device, choose_dtype(cause))
     advance = kind(model)
     return model, {"loss": root_of_mean} if cause == "unjoinable" else {"step": step}
 
 
 def make_loader(cause):
     numbers = torch.Generator().manual_seed(1)
-    x = torch.randn(6 * BATCH + (2 if cause == "empty part" else 0), 4, generator=numbers)
+    x = torch.randn(6 * BATCH + (2 if cause == "empty part" else 0), 4, generator=numbers).to(choose_dtype(cause))
     y = x[:, :1] * x[:, 1:2] if cause == "unjoinable" else x[:, :2] * x[:, 2:]
     first = ODD_BATCH * BATCH
     if cause == "nan":
@@ -237,7 +241,10 @@ def check(cause, kind, folder, **options):
     for epochs in (1, EPOCHS) if cause == "resume" else (EPOCHS,):
         model, objective = build(cause, kind, options.get("device", "cpu"))
         history = nnlo.fit(model, make_loader(cause), epochs=epochs, **objective, **options)
-    torch.testing.assert_close(model.cpu().state_dict(), train_plainly(cause, kind).state_dict(), rtol=1e-4, atol=1e-5)
+    tolerance = 1e-5 if cause == "overflow" else 1e-9
+    torch.testing.assert_close(
+        model.cpu().state_dict(), train_plainly(cause, kind).state_dict(), rtol=0, atol=tolerance
+    )
     assert [entry["refused"] for entry in history["epochs"]] == [cause == "nan"] * EPOCHS
     assert any("whole" in text for text in history.get("warnings", [])) == (cause == "unjoinable")
     if cause == "fullgraph":

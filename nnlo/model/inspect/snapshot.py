@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
+from nnlo.adapter import is_keras
 from nnlo.model.inspect.attributes import list_attributes, list_holders, list_plain_tensors
 from nnlo.model.inspect.generators import get_state, is_generator, set_state
 from nnlo.model.inspect.object_state import ObjectState
@@ -180,6 +181,10 @@ class Snapshot:
         others = [value for value in values if isinstance(value, nn.Parameter) and id(value) not in own]
         guard, guarded, unguarded = plan_guard(select_values(members), of_model)
         constants = [*others, *of_model, *guarded, *(owner for _, owner in named_owners(module))]
+        # Keras builds its objects at their first call, which must last. Of a user's layer, the numbers are restored.
+        constants += filter(_is_built_by_keras, values)
+        numbers = [one for one in members if type(one.value) in (int, float) and is_keras(one.owner, "Layer")]
+        self.add_variables(Variable(one.path, vars(one.owner), one.key) for one in numbers)
         self._undo.append(ObjectState([*values, *unguarded], constants, MOST_ELEMENTS).restore)
         self._undo.append(partial(_restore_trainable, [(one, one.requires_grad) for one in others]))
         # A trial's backward pass also reaches learnt tensors outside the model, which the script may step itself.
@@ -192,6 +197,10 @@ class Snapshot:
                 self.add_variables(Variable(key, *find_place(scope, key)) for key in keys)
         self.add_contents(vars(value) for value in values if inspect.isfunction(value))
         return guard
+
+
+def _is_built_by_keras(value: Any) -> bool:
+    return any(is_keras(value, kind) for kind in ("Layer", "Metric", "CompileLoss", "BaseOptimizer"))
 
 
 def _clone_side(side: Any, device: torch.device) -> Any:
