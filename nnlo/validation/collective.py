@@ -183,7 +183,8 @@ class ValidationHelper:
         exchanged = {slot.name for slot in (*flat.layout.buffers, *flat.layout.counters)}
         unsent = [one for name, one in named_buffers(flat.module).items() if name not in exchanged]
         others = [one for one in unsent if one.numel() < LARGE]
-        with get_step_state(flat.module).save_for_validation().add_attributes(flat.module, others, is_deep=True):
+        variables = get_step_state(flat.module).save_for_validation(with_models=True)
+        with variables.add_attributes(flat.module, others, is_deep=True):
             yield
         for parameter, data in memory:
             parameter.data = data

@@ -15,6 +15,7 @@ from nnlo.comm.background import run_now
 from nnlo.comm.base import Task, Transport, Waitable
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.logs import LOG
+from nnlo.model.inspect.step_state import get_step_state
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.coordinator.failures import FailureDetector
@@ -125,6 +126,7 @@ class ValidationScheduler:
         self.validates_centre = centre is not None
         self.model = ValidationModel(context.module, context.layout, centre)
         self.validator = Validator(job, context, _open_val_data(job, context, history))
+        self._variables = get_step_state(context.module)
         self._shared_state = context.local_state if context.turn else None
         self.on_finished: Callable[[], None] | None = None
         allows_one_thread = context.device != HOST and not has_streams(context.device)
@@ -323,7 +325,8 @@ class ValidationScheduler:
         validator.copy_objects()
         if lead := self.ranks.choose_lead(absence):
             began = self._transport.trace.now()
-            means = await lead.validate(self.ranks.list_new_attributes())
+            with self._variables.save_for_validation():
+                means = await lead.validate(self.ranks.list_new_attributes())
             task = run_now(partial(validator.complete, means, with_training_set))
             self._transport.trace.add("validation", began, cost)
             return task

@@ -41,19 +41,16 @@ def body_a_resumed_fit_runs_the_hooks_with_the_saved_weights(comm, layout):
     assert_close(torch.tensor(extended.loaded), first[0].weight_orig[None])
 
 
-@pytest.mark.parametrize(("layout", "first_worker"), [("peers", 0), ("server", 1), ("easgd", 1)])
-def body_an_estimate_becomes_the_scale_on_all_ranks(comm, layout, first_worker):
-    """Hardly anything is learnt, so the scale stays at the first worker's estimate, and not at its initial 1."""
+@pytest.mark.parametrize("layout", ["peers", "server", "easgd"])
+def body_a_quantiser_goes_on_estimating_as_in_an_unbroken_run(comm, layout):
+    """Its load hook would end the estimation, but the checkpoint has its count of steps."""
+    options = LAYOUTS[layout] | ({} if layout == "peers" else {"synchronous": True})
+    unbroken = fit(comm, quantised(100), 2, **options)
     with shared_folder(comm) as folder:
-        options = {"checkpoint": folder, "restore": "auto", "lr": 1e-6, **LAYOUTS[layout]}
-        if layout == "easgd":  # else a late worker begins with an estimate that the other one has moved
-            options["synchronous"] = True
-        first = fit(comm, quantised(100), 1, **options)[1][0]
-        resumed = fit(comm, quantised(100), 2, **options)[1][0]
-    steps = comm.bcast(first.seen, root=first_worker)
-    assert steps > 0
-    assert steps < comm.bcast(resumed.seen, root=first_worker) <= 16  # it goes on estimating, as in an unbroken run
-    assert resumed.value.item() == pytest.approx(0.9**steps, abs=1e-4)
+        for epochs in (1, 2):
+            resumed = fit(comm, quantised(100), epochs, checkpoint=folder, restore="auto", **options)
+    assert 0 < resumed[1][0].seen == unbroken[1][0].seen < 100
+    assert_close(resumed.state_dict(), unbroken.state_dict())
 
 
 def body_several_servers_resume(comm):

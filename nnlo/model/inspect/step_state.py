@@ -230,10 +230,13 @@ class StepState:
                 numbers.append(Variable(path, *find_place(owner, key)))
         return tables[:_MOST_NEAREST], numbers[: 2 * _MOST_NEAREST]
 
-    def save_for_validation(self) -> Snapshot:
-        """The needed variables beside the model, which a validation that runs the same step must not advance."""
+    def save_for_validation(self, with_models: bool = False) -> Snapshot:
+        """The needed variables of the step, which a validation that runs the same step must not advance.
+
+        Those that the model reaches count only `with_models`: a plain loop's validation changes them too.
+        """
         chosen = self.select(lambda traits: is_needed(traits) and not traits & (Trait.ATTRIBUTE | Trait.BUFFER))
-        return Snapshot().add_variables(chosen)
+        return Snapshot().add_variables(one for one in chosen if with_models or not one.name.startswith("model."))
 
     def read_compared(self) -> dict[str, Any]:
         """The values that each part of a batch has to leave as the whole batch does, since no mean is taken."""
