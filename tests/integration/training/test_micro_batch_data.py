@@ -161,7 +161,6 @@ def test_a_run_resumes_with_changing_shares_and_loses_a_worker(tmp_path):
         weights, history = fit_fixed(world, loader, restore=tmp_path, batch_shares="auto", epochs=4)
     assert history["restored"] and history["lost"]
     expected, _ = fit_fixed(None, loader, epochs=4)
-    expected["1.num_batches_tracked"] += 1  # BatchNorm counts the step that is repeated after the loss
     assert_same_weights(weights, expected)
 
 
