@@ -270,7 +270,7 @@ def borrow_loss_modules(
             if any(owner is other for other in given.owners.values()):
                 _separate_state(owner, turn)
     loan.enter_context(link_loss_modules(module, modules))
-    loan.enter_context(link_step_state(StepState(module, list_roots(loss, module), models[1:], turn)))
+    loan.enter_context(link_step_state(StepState(module, list_roots(loss, module), job.built_modules.values, turn)))
     for root in modules.roots.values():
         loan.callback(BorrowedModel(root).give_back)
     return loss

@@ -29,7 +29,7 @@ from nnlo.torch_compat import own_buffers, own_parameters
 def list_reachable(roots: Mapping[str, Any], module: nn.Module, strangers: Collection[nn.Module] = ()) -> list[Member]:
     """Return the attributes of the `roots`, and the variables that their code reads. `strangers` are not entered."""
     own = set(map(id, module.modules()))
-    foreign = {id(part) for stranger in strangers for part in stranger.modules()} - own
+    foreign = set(map(id, strangers))
     named = {name for root in roots.values() for name in list_named(root)}
     # Only the script's own methods are followed beyond `forward`: those of a library lead to all of it.
     homes = {"__main__", *(root.__module__ for root in roots.values() if list_named(root))}

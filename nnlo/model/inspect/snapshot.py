@@ -168,8 +168,8 @@ class Snapshot:
         self._undo += [partial(one.restore, is_thorough=False) for one in saved]
         return self
 
-    def add_members(self, members: Sequence[Member], module: nn.Module) -> WriteGuard:
-        """Add what the step's code reaches, without the module's own parts and the parameters of other networks.
+    def add_members(self, members: Sequence[Member], module: nn.Module, strangers: Sequence[Any] = ()) -> WriteGuard:
+        """Add what the step's code reaches, without the module's parts, other networks' parameters and `strangers`.
 
         Of a long container, such as a vocabulary, that is the items, but not what lies within these. An iterator
         cannot be added. Returns the guard for the arrays that have no copy: large ones, mapped files, and the items of
@@ -180,7 +180,7 @@ class Snapshot:
         own = set(map(id, of_model))
         others = [value for value in values if isinstance(value, nn.Parameter) and id(value) not in own]
         guard, guarded, unguarded = plan_guard(select_values(members), of_model)
-        constants = [*others, *of_model, *guarded, *(owner for _, owner in named_owners(module))]
+        constants = [*others, *of_model, *guarded, *strangers, *(owner for _, owner in named_owners(module))]
         # Keras builds its objects at their first call, which must last. Of a user's layer, the numbers are restored.
         constants += filter(_is_built_by_keras, values)
         numbers = [one for one in members if type(one.value) in (int, float) and is_keras(one.owner, "Layer")]

@@ -105,8 +105,9 @@ class SavedState:
     def _save_reached(self) -> Snapshot:
         if self._reached is None:
             self._reached = Snapshot()
-            if members := [] if self._is_model_only else get_step_state(self.module).list_members():
-                self._guard = self._reached.add_members(members, self.module)
+            variables = get_step_state(self.module)
+            if members := [] if self._is_model_only else variables.list_members():
+                self._guard = self._reached.add_members(members, self.module, variables.list_strangers())
                 others = {one.value for one in select_values(members) if isinstance(one.value, nn.Parameter)}
                 dense = filter(is_array, others - set(self.module.parameters()))
                 self._others = [SavedTensor(tensor, waits_for_write=tensor.numel() >= LARGE) for tensor in dense]

@@ -117,12 +117,12 @@ class StepState:
         self,
         module: nn.Module,
         roots: Mapping[str, Any] | None = None,
-        strangers: Collection[nn.Module] = (),
+        list_models: Callable[[], Iterable[nn.Module]] = tuple,
         turn: LossTurn | None = None,
     ) -> None:
         self.module = module
         self.roots = roots or {}
-        self._strangers = strangers
+        self._list_models = list_models
         self._own_turn = turn
         self.turn = turn or Turn()
         self.traits: dict[str, Trait] = {}
@@ -136,9 +136,14 @@ class StepState:
         self._first_rows: list[tuple[Variable, Any]] = []
         self._parts = 1
 
+    def list_strangers(self) -> list[nn.Module]:
+        """The submodules of the models that other virtual ranks train, which are no state of this rank."""
+        own = set(self.module.modules())
+        return [part for model in self._list_models() for part in model.modules() if part not in own]
+
     def list_members(self) -> list[Member]:
         """All that the step's code can reach now."""
-        return list_reachable(self.roots, self.module, self._strangers) if self.roots else []
+        return list_reachable(self.roots, self.module, self.list_strangers()) if self.roots else []
 
     def list_variables(self) -> list[Variable]:
         """All variables that exist now, whether or not they change."""

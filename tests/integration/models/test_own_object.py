@@ -1,5 +1,6 @@
 """`fit` trains the object that it is given, and hands it back as a plain loop would leave it."""
 
+import io
 import threading
 import time
 
@@ -110,10 +111,10 @@ def test_a_refusal_leaves_the_model_as_it_was():
 
 def test_frozen_weights_stay_in_their_memory_and_the_model_is_tried_once():
     model = nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 4))
-    sizes = []
-    model.register_forward_pre_hook(lambda _, inputs: sizes.append(len(inputs[0])))
+    sizes = io.StringIO()  # a probe would take its entry out of a list
+    model.register_forward_pre_hook(lambda _, inputs: print(len(inputs[0]), end=" ", file=sizes))
     fit(model, epochs=1, comm=VirtualWorld(2))
-    assert sizes == [2, 6, 6, 6, 6]
+    assert sizes.getvalue() == "2 6 6 6 6 "
     addresses = {model[0].requires_grad_(False).weight.data_ptr()}
     model[0].register_forward_pre_hook(lambda layer, _: addresses.add(layer.weight.data_ptr()))
     fit(model, val_data=BATCHES)

@@ -1,5 +1,6 @@
 """`micro_batch` beside the plain training: the set-up, predictions, the full batch, resumes, buckets and faults."""
 
+import io
 import subprocess
 import sys
 
@@ -127,15 +128,20 @@ def test_buckets_leave_during_the_last_micro_batch(loss, monkeypatch):
 
 @pytest.mark.parametrize("options", [{"gather_loss": False}, {}], ids=["mean", "gathered"])
 def test_fp16_repeats_all_micro_batches_after_an_overflow(options):
+    losses = io.StringIO()  # a repeated step takes its entries out of a list
+
     def huge(output, labels):
+        losses.write(".")
         return 1e3 * nn.functional.cross_entropy(output, labels)
 
     data = DataLoader(TensorDataset(X[:16].float(), Y[:16]), 16)
     models = [Network().float(), Network().float()]
     for model, size in zip(models, (None, 4), strict=True):
         given = options if size else {}
+        calls = losses.tell()
         fit(model, data, loss=huge, amp="fp16", optimizer="sgd", lr=1e-4, epochs=1, micro_batch=size, **given)
-    assert SIZES.count(4) > 24
+    assert losses.tell() - calls > 6 * (1 if options else 4), "the loss has overflown at six scales or more"
+    assert SIZES.count(4) < 12, "only the last attempt has left its entries"
     torch.testing.assert_close(*(model.state_dict() for model in models), atol=1e-4, rtol=0)
 
 

@@ -12,7 +12,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from nnlo import Algo, Callback
+from nnlo import Algo, Callback, get_worker_info
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, Preempted
@@ -168,12 +168,12 @@ def test_some_validations_stay_with_rank_0(options: dict[str, Any], requests: li
 
 
 class Warming(nn.Linear):
-    """Training changes a plain attribute, which rank 0 never learns."""
+    """Training changes a plain attribute after the probes, which rank 0 never learns."""
 
     scale = 1.0
 
     def forward(self, x: Tensor) -> Tensor:
-        if self.training:
+        if self.training and (info := get_worker_info()) and info.step:
             self.scale += 0.1
         return self.scale * super().forward(x)
 
