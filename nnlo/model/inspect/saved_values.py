@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict, defaultdict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator
 from copy import copy
 from operator import is_
@@ -16,7 +16,8 @@ from nnlo.model.inspect.walker import MOST_ELEMENTS, refill
 from nnlo.tensors.flat import FlatModel
 from nnlo.torch_compat import copy_all, own_buffers, own_parameters
 
-MUTABLE = (list, set, deque, dict, OrderedDict)
+#: Only these very classes are copied and refilled: a subclass may change the keys or the items that it is given.
+MUTABLE = (list, set, deque, dict, OrderedDict, defaultdict, Counter)
 
 
 class SavedBuffers:
@@ -78,8 +79,8 @@ class SavedVariable:
         self._contents: list[tuple[Any, Any]] = []
         if type(value) is list and variable.has(Trait.GROWING) and not variable.has(Trait.READ):
             self._length = len(value)  # a log, which only grows
-        elif isinstance(value, MUTABLE) and (len(value) <= MOST_ELEMENTS or variable.has(Trait.READ)):
-            inner = [item for item in value.values() if isinstance(item, MUTABLE)] if isinstance(value, dict) else []
+        elif type(value) in MUTABLE and (len(value) <= MOST_ELEMENTS or variable.has(Trait.READ)):
+            inner = [item for item in value.values() if type(item) in MUTABLE] if isinstance(value, dict) else []
             self._contents = [(container, copy(container)) for container in (value, *inner)]
 
     def restore(self) -> None:

@@ -383,11 +383,11 @@ class _OneValue:
 
     def __getitem__(self, _: str) -> Any:
         value = self._variable.value
-        return copy(value) if isinstance(value, MUTABLE) else value
+        return copy(value) if type(value) in MUTABLE else value
 
     def __setitem__(self, _: str, value: Any) -> None:
         own = self._variable.value
-        if isinstance(own, MUTABLE) and type(own) is type(value):
+        if type(own) in MUTABLE and type(own) is type(value):
             refill(own, value)
         else:
             self._variable.assign(value)

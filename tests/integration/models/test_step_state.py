@@ -65,6 +65,25 @@ def is_whole(history):
     return any("each batch whole" in text for text in history.get("warnings", []))
 
 
+def test_a_probe_leaves_a_dict_alone_that_changes_its_keys():
+    class Registry(dict):
+        """As that of transformers."""
+
+        def __setitem__(self, key, value):
+            super().__setitem__(type(key).__name__, value)
+
+    factors = Registry()
+    factors[network()] = 2
+
+    def step(model, batch):
+        return mse(model, batch) * factors.get("Sequential", 1)
+
+    model = network()
+    fit(model, step, ranks=1)
+    assert factors == {"Sequential": 2}
+    assert_same(model, train_plainly(network(), step))
+
+
 # Skipped steps.
 
 
@@ -227,6 +246,46 @@ def test_a_resume_restores_what_the_loss_depends_on(name, ranks, tmp_path):
         history = fit(model, STEPS[name](), ranks, epochs=epochs, checkpoint=tmp_path, restore="auto")
     assert_same(model, train_plainly(network(), STEPS[name]()))
     assert is_whole(history) == (ranks == 3 and name in ("window", "average"))
+
+
+class Hooking(nn.Sequential):
+    """Installs a hook at its first call, as the models of transformers do."""
+
+    is_hooked = False
+
+    def __init__(self):
+        super().__init__(nn.Identity())
+
+    def forward(self, x):
+        if not self.is_hooked:
+            self[0].register_forward_hook(lambda layer, inputs, output: 2 * output)
+            self.is_hooked = True
+        return super().forward(x)
+
+
+class Initialising(nn.Linear):
+    """Takes its bias from the first batch."""
+
+    is_ready = False
+
+    def __init__(self):
+        super().__init__(4, 4)
+
+    def forward(self, x):
+        if not self.is_ready:
+            self.bias.data.copy_(-x.detach().mean(0))
+            self.is_ready = True
+        return super().forward(x)
+
+
+@pytest.mark.parametrize("layer", [Hooking, Initialising])
+def test_a_flag_is_restored_only_with_what_it_stands_for(layer, tmp_path):
+    unbroken = network(layer)
+    fit(unbroken, ranks=1)
+    for epochs in (2, 4):
+        model = network(layer)
+        fit(model, ranks=1, epochs=epochs, checkpoint=tmp_path, restore="auto")
+    assert_same(model, unbroken)
 
 
 def test_a_resume_leaves_logs_timers_and_indices_alone(tmp_path):

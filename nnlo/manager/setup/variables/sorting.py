@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from nnlo.data.loader import Batch
 from nnlo.manager.data_probe import has_sample_rows, repeat_rows
@@ -39,8 +39,9 @@ from nnlo.model.inspect.variables import (
 from nnlo.model.inspect.walker import CONTAINERS, SCALARS
 from nnlo.model.losses import Loss
 from nnlo.runtime.rng import isolated_rng
+from nnlo.tensors.hooks import list_users_hooks
 from nnlo.tensors.loss_modules import is_of_loss
-from nnlo.tensors.named import saved_name
+from nnlo.tensors.named import named_owners, saved_name
 from nnlo.tensors.structure import map_tensors
 
 #: The relative change of the weights, after which a moving average of them moves.
@@ -109,6 +110,7 @@ class _Sorting:
         self._batch = batch
         self._traits = dict(places)
         self._fixed: dict[str, Variable] = {}  # the variables, if no pass replaces the objects that have them
+        self._first_parts = _count_parts(self._module)
         self._first_values: dict[str, Any] = {}
         self._row_axes: dict[str, list[int]] = {}
 
@@ -203,6 +205,9 @@ class _Sorting:
         found = self._find().values()
         valued = [one for one in found if _has_values(one) and one.has(Trait.MOVING | Trait.SAMPLED)]
         others = [one for one in found if not _has_values(one) and _can_reset(one)]
+        # A flag may say that hooks or objects have been set up. No snapshot holds these, so none may hold the flag.
+        if _count_parts(self._module) != self._first_parts or not all(map(_is_plain_state, found)):
+            others = [one for one in others if one.has(Trait.MOVING | Trait.SAMPLED)]
         counters = [one for one in others if one.has(Trait.MOVING) and not one.has(Trait.SAMPLED | Trait.GROWING)]
         if not (valued or others):
             return True
@@ -295,6 +300,15 @@ def _can_reset(variable: Variable) -> bool:
     """An object that the step has created once, such as a file, is no state itself."""
     is_plain = isinstance(variable.value, (*SCALARS, *CONTAINERS, np.generic))
     return is_plain or variable.has(Trait.MOVING)
+
+
+def _is_plain_state(variable: Variable) -> bool:
+    return _has_values(variable) or _can_reset(variable)
+
+
+def _count_parts(module: nn.Module) -> list[int]:
+    """The number of hooks of each submodule."""
+    return [len(list_users_hooks(part)) for _, part in named_owners(module)]
 
 
 def _copy_container(value: Any) -> Any:
