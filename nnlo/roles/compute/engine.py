@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
@@ -24,10 +24,6 @@ from nnlo.runtime.accelerator import device_generator, read_free_memory
 from nnlo.runtime.rng import RngState
 from nnlo.training.kind import Groups
 from nnlo.training.plan.job_plan import JobPlan
-
-if TYPE_CHECKING:
-    pass
-
 
 #: The updates before which what is taken for constant is checked, so that a warning comes early and costs little.
 _STATE_CHECKS = frozenset(8**power for power in range(2, 9))

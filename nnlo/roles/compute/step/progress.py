@@ -5,14 +5,10 @@ from __future__ import annotations
 import threading
 import weakref
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from nnlo.comm.base import Transport
 from nnlo.roles.heartbeats import HeartbeatSender
 from nnlo.runtime.watchdog import Watchdog
-
-if TYPE_CHECKING:
-    pass
 
 
 class ClosureProgress:
