@@ -79,12 +79,10 @@ class LossModules:
     Attributes:
         roots: The outermost modules, by the first part of their buffers' names.
         owners: These modules and their submodules by path, without any that belong to the model.
-        turn: Within it, they have the values of the model's rank.
     """
 
     roots: dict[str, nn.Module] = field(default_factory=dict)
     owners: dict[str, nn.Module] = field(default_factory=dict)
-    turn: Turn = field(default_factory=Turn)
 
 
 _NONE = LossModules()

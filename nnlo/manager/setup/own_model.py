@@ -8,7 +8,6 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
-from dataclasses import replace
 from functools import partial, wraps
 from typing import Any
 
@@ -265,7 +264,7 @@ def borrow_loss_modules(
         shared = [loss.step, *(part for model in models for part in (*model.modules(), *model.parameters()))]
         with suppress(Exception):  # such as an object with an open file, with which the ranks then take turns
             loss = deep_copy(loss, {id(part): part for part in shared})
-        modules = replace(find_loss_modules(loss, models), turn=turn)
+        modules = find_loss_modules(loss, models)
         for owner in modules.owners.values():
             if any(owner is other for other in given.owners.values()):
                 _separate_state(owner, turn)

@@ -44,7 +44,7 @@ from nnlo.model.inspect.walker import MOST_ELEMENTS, Member, is_users, refill
 from nnlo.tensors.attributes import ATTRIBUTE_PREFIX, read_attributes
 from nnlo.tensors.extra_state import DEVICE_MARK, Decoder, Encoder
 from nnlo.tensors.loss_modules import LossTurn, Turn, is_of_loss
-from nnlo.tensors.named import compute_spot_checksum, named_tensors
+from nnlo.tensors.named import compute_spot_checksum, named_owners, named_tensors, saved_name
 from nnlo.tensors.placement import deep_copy, device_of
 
 #: The attribute in which a module may list those of its tensors, attributes and submodules that change in training.
@@ -270,10 +270,10 @@ class StepState:
     def refuse_other_rows(self) -> None:
         """Raise TrainingError if a batch is about to be computed whole, while each worker holds rows of a state."""
         if self._parts > 1 and self._first_rows:
-            name = self._first_rows[0][0].name
+            variable, _ = self._first_rows[0]
             raise TrainingError(
-                f"one worker has to compute this batch whole, but each has its own rows of '{name}': to compute all "
-                f"batches whole, give the module that has it {describe_declaration(name)}"
+                f"one worker has to compute this batch whole, but each has its own rows of '{variable.name}': to "
+                f"compute all batches whole, {describe_declaration(self.module, variable)}"
             )
 
     # Messages and checkpoints.
@@ -358,9 +358,14 @@ class StepState:
             )
 
 
-def describe_declaration(name: str) -> str:
-    """The line by which a module says that training depends on the attribute at the path `name`."""
-    return f'the attribute {DECLARATION} = ["{name.rpartition(".")[2]}"]'
+def describe_declaration(module: nn.Module, variable: Variable) -> str:
+    """What the user has to write so that training counts as depending on a variable."""
+    if not variable.has(Trait.ATTRIBUTE | Trait.BUFFER):
+        return f"keep it in an attribute of the model, and list that in its attribute {DECLARATION}"
+    # The attribute may lie in an object of a module, such as a meter.
+    prefixes = [f"{saved_name(path)}." for path, _ in named_owners(module)]
+    prefix = max(filter(variable.name.startswith, prefixes), key=len, default="")
+    return f'give the module that has it the attribute {DECLARATION} = ["{variable.name.removeprefix(prefix)}"]'
 
 
 def _describe_watched(variable: Variable) -> object:

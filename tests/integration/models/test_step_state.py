@@ -412,6 +412,30 @@ def test_a_log_that_is_read_later_ends_the_run_with_a_line_that_cures_it(first_s
     assert_same(model, train_plainly(expected))
 
 
+class Meter:
+    def __init__(self):
+        self.average = torch.ones(4, dtype=torch.float64)
+
+
+class ReadsItsMeterLater(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.meter = Meter()
+
+    def forward(self, x):
+        self.meter.average = 0.9 * self.meter.average + 0.1 * x.detach().abs().mean(0)
+        info = nnlo.get_worker_info()
+        return x / self.meter.average if info and info.step >= 2 else x
+
+
+def test_the_line_for_an_attribute_within_an_object_has_its_whole_path():
+    with pytest.raises(TrainingError, match=r'changing_state = \["meter\.average"\]'):
+        fit(network(ReadsItsMeterLater))
+    model = network(ReadsItsMeterLater)
+    model[1].changing_state = ["meter.average"]
+    assert is_whole(fit(model))
+
+
 # The rows of a batch.
 
 

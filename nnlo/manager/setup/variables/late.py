@@ -47,6 +47,6 @@ def _check(module: nn.Module, loss: Loss, sample: ProbeBatch) -> None:
         read, _ = Experiments(state, loss, list_trial_batches(sample, module)[0], variables).find_read_values(variables)
     if read:
         raise TrainingError(
-            f"the step has begun to read '{read[0].name}', which each worker has computed from its own samples: give "
-            f"the module that has it {describe_declaration(read[0].name)}, and train anew"
+            f"the step has begun to read '{read[0].name}', which each worker has computed from its own samples: "
+            f"{describe_declaration(module, read[0])}, and train anew"
         )
