@@ -16,8 +16,13 @@ pytestmark = pytest.mark.usefixtures("inputs")
 AS_RELEASED = [name for name in v0_15_0.FITS if name != "loss_with_buffers"]
 
 
-def assert_goes_on(found, expected):
-    """The job began with the stored model, trained on the samples that were left, and has the release's result."""
+def assert_goes_on(found, expected, stored_epochs):
+    """The job began with the stored model, trained on the samples that were left, and has the release's result.
+
+    The release counted a skipped step once for each of its two workers, which stays so in the `stored_epochs`.
+    """
+    refused = expected["result"]["refused"]
+    refused[stored_epochs:] = [count // 2 for count in refused[stored_epochs:]]
     assert found["opened"] == expected["opened"]
     assert found["trained"] == expected["trained"]
     assert_close(found["result"], expected["result"])
@@ -27,14 +32,14 @@ def assert_goes_on(found, expected):
 def test_preempted_run_opens_whole_and_trains_on_the_samples_that_were_left(name):
     expected = unpack_run(FOLDER, "fits", name)
     assert expected["result"]["restored_at"][0] not in expected["result"]["samples"]
-    assert_goes_on(v0_15_0.fit(name), expected)
+    assert_goes_on(v0_15_0.fit(name), expected, stored_epochs=1)
 
 
 @pytest.mark.parametrize("name", AS_RELEASED)
 def test_finished_run_gives_its_result_again_and_trains_a_further_epoch(name):
     expected = unpack_run(FOLDER, "finished", name)
     assert v0_15_0.fit(name)["result"] == expected["reopened"]
-    assert_goes_on(v0_15_0.fit(name, epochs=EPOCHS + 1), expected["extended"])
+    assert_goes_on(v0_15_0.fit(name, epochs=EPOCHS + 1), expected["extended"], stored_epochs=EPOCHS)
 
 
 @pytest.mark.parametrize(("kind", "epochs"), [("fits", EPOCHS), ("finished", EPOCHS + 1)])
@@ -55,7 +60,7 @@ def test_run_without_the_buffers_of_its_loss_opens_whole_and_trains_on_as_one_wo
 @pytest.mark.parametrize("name", v0_15_0.SIGNALLED)
 def test_checkpoint_that_a_signal_has_left_goes_on_and_is_removed(name):
     expected = unpack_run(FOLDER, "signalled", name)
-    assert_goes_on(v0_15_0.fit_without_checkpoints(name), expected)
+    assert_goes_on(v0_15_0.fit_without_checkpoints(name), expected, stored_epochs=1)
     assert len(list(Path("stored").glob("*_weights.pt"))) == 1
     assert list(Path("stored").glob("*_checkpoint")) == []
 

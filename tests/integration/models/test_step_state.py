@@ -308,6 +308,37 @@ def test_a_resume_leaves_logs_timers_and_indices_alone(tmp_path):
     assert [train(1), train(3)] == [(4, 4), (8, 8)]
 
 
+def test_the_probes_do_not_count_a_step_up_to_what_it_waits_for(tmp_path):
+    calls = 0
+
+    def step(model, batch):
+        nonlocal calls
+        calls += 1
+        if calls == 3:
+            with open(tmp_path / "log", "a") as file:
+                print(nnlo.get_worker_info() is not None, file=file)
+        return mse(model, batch)
+
+    fit(network(), step, ranks=1)
+    assert (tmp_path / "log").read_text().split() == ["True"]
+
+
+def test_the_probes_do_not_move_a_deadline():
+    deadline = 0.0
+
+    def step(model, batch):
+        nonlocal deadline
+        time.sleep(min(5.0, max(0.0, deadline - time.monotonic())))
+        if deadline > time.monotonic():
+            pytest.fail("the step would sleep for hours")
+        deadline = time.monotonic() + 0.001
+        return mse(model, batch)
+
+    model = network()
+    fit(model, step)
+    assert_same(model, train_plainly(network()))
+
+
 def test_a_resume_names_a_variable_that_it_cannot_restore(tmp_path):
     fit(network(), make_average_step(), 1, epochs=1, checkpoint=tmp_path)
     warnings = fit(network(), make_reversal_step(), 1, restore=tmp_path)["warnings"]

@@ -42,7 +42,7 @@ def run_pass(module: nn.Module, loss: Loss, batch: Batch, validates: bool = Fals
         result = run_step(module, x, y, loss, validates)
         found = list_held_tensors(result.output)
         if validates:  # the numbers of a training step are its log
-            found += [torch.as_tensor(number) for number in result.numbers.values()]
+            found += [torch.as_tensor(number, device="cpu") for number in result.numbers.values()]
         if result.loss is not None or result.output is not None:
             with suppress(Exception):  # it may need more samples
                 found.insert(0, loss.of(result))

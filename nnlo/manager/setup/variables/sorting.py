@@ -113,6 +113,7 @@ class _Sorting:
         self._first_parts = _count_parts(self._module)
         self._first_values: dict[str, Any] = {}
         self._row_axes: dict[str, list[int]] = {}
+        self._clocks: set[str] = set()
 
     def run(self, can_repeat: bool) -> dict[str, Trait]:
         start = self._find()
@@ -122,8 +123,11 @@ class _Sorting:
         self._first_values = {name: _copy_container(variable.value) for name, variable in start.items()}
         first_seen = self._observe(start)
         self._compare_batches(first_seen)
+        if self._are_all_gates():
+            return self._traits
         can_tell = False
         if can_repeat:
+            self._find_clocks(first_seen)
             with isolated_rng(0), self._state.undoing():
                 change_weights(self._module, _SHIFT)
                 for _ in range(2):
@@ -191,6 +195,12 @@ class _Sorting:
                     self._add(name, Trait.ROWS)
                     self._row_axes[name] = list(map(_find_other_axis, larger.shapes, first[name].shapes))
 
+    def _find_clocks(self, first: dict[str, _Seen]) -> None:
+        """Note the floats that the same pass leaves different each time. A step may sleep until a raised deadline."""
+        floats = {name for name, one in self._find().items() if _has_values(one) and not one.has(Trait.TENSOR)}
+        again = self._try_batch(self._batch, seed=0) if floats else {}
+        self._clocks = {name for name in again.keys() & first.keys() & floats if again[name] != first[name]}
+
     def _try_batch(self, batch: Batch, seed: int) -> dict[str, _Seen]:
         with suppress(Exception), isolated_rng(seed), self._state.undoing():  # the step may not take these samples
             change_weights(self._module, _SHIFT)
@@ -200,11 +210,20 @@ class _Sorting:
 
     # What reads them.
 
+    def _are_all_gates(self) -> bool:
+        """Whether there are only counters that the step compares. Further passes would set off what they wait for."""
+        found = list(self._find().values())
+        if len(found) < len(self._traits) or not all(is_counter(variable.traits) for variable in found):
+            return False
+        self._find_gates(self._state, found)
+        return all(Trait.GATE in traits for traits in self._traits.values())
+
     def _find_readers(self, state: SavedState) -> bool:
         """With the variables as two passes have left them in `state`; returns whether the experiments could tell."""
         found = self._find().values()
-        valued = [one for one in found if _has_values(one) and one.has(Trait.MOVING | Trait.SAMPLED)]
-        others = [one for one in found if not _has_values(one) and _can_reset(one)]
+        computed = {one.name for one in found if _has_values(one)} - self._clocks
+        valued = [one for one in found if one.name in computed and one.has(Trait.MOVING | Trait.SAMPLED)]
+        others = [one for one in found if one.name not in computed and _can_reset(one)]
         # A flag may say that hooks or objects have been set up. No snapshot holds these, so none may hold the flag.
         if _count_parts(self._module) != self._first_parts or not all(map(_is_plain_state, found)):
             others = [one for one in others if one.has(Trait.MOVING | Trait.SAMPLED)]
