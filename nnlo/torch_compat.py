@@ -6,6 +6,7 @@ every batch is looked up once, at import, so that the call goes straight to torc
 
 from __future__ import annotations
 
+import inspect
 import pkgutil
 import sys
 import threading
@@ -163,8 +164,26 @@ _SMALLER_SCALARS = {
 
 
 def saved_argument(node: object, name: str) -> Any:
-    """An argument that an autograd node has kept; None if torch does not tell."""
-    return getattr(node, f"_saved_{name}", None)
+    """An argument that an autograd node has kept; None if torch does not tell, or if it `is_checkpointed`."""
+    return None if is_checkpointed(node, name) else getattr(node, f"_saved_{name}", None)
+
+
+def is_checkpointed(node: object, name: str) -> bool:
+    """Whether an activation checkpoint would run again to give a node's argument. torch 2.6 does not tell."""
+    raw = getattr(node, f"_raw_saved_{name}", None)
+    if raw is None:
+        return False
+    hooks = (getattr(one, "unpack_hook", None) for one in (raw if isinstance(raw, tuple) else [raw]))
+    return any(getattr(hook, "__module__", "") == "torch.utils.checkpoint" for hook in hooks)
+
+
+def can_run_again(node: object, name: str) -> bool:
+    """Whether the checkpoint that holds a node's argument may run more than once, as a selective one may not."""
+    try:
+        frame = inspect.getclosurevars(getattr(node, f"_raw_saved_{name}").unpack_hook).nonlocals["frame"]
+        return isinstance(inspect.getclosurevars(frame.recompute_fn).nonlocals["recompute_context"], nullcontext)
+    except (AttributeError, KeyError):
+        return False
 
 
 def was_python_number(saved: Tensor) -> bool:
@@ -183,7 +202,7 @@ def is_packed(node: object, name: str) -> bool:
 
 def saved_integer(node: object, name: str) -> Any:
     """As `saved_argument`, for an integer or a tuple of them, which torch gives without their signs."""
-    value = saved_argument(node, name)
+    value = getattr(node, f"_saved_{name}", None)
     if isinstance(value, tuple):
         return tuple((item + 2**63) % 2**64 - 2**63 for item in value)
     return value and (value + 2**63) % 2**64 - 2**63
@@ -200,19 +219,24 @@ def list_arguments(operator: Any) -> list[tuple[str, bool]]:
     return [(argument.name, "int" in str(argument.type)) for argument in operator._schema.arguments]
 
 
-def read_nll_divisor(node: object) -> tuple[Tensor, Tensor]:
-    """The divisor that such a node has kept, and the number of labels that it counts.
+def read_nll_divisor(node: Any) -> tuple[Tensor, Tensor]:
+    """The divisor that the node of a cross entropy has kept, and the number of labels that it counts.
 
     For a node within an activation checkpoint, torch runs the checkpoint's code again.
     """
-    divisor = saved_argument(node, "total_weight")
+    divisor = _read(node, "_saved_total_weight")
     if not has_nll_weights(node):
         return divisor, divisor
-    return divisor, (saved_argument(node, "target") != saved_integer(node, "ignore_index")).sum()
+    return divisor, (_read(node, "_saved_target") != saved_integer(node, "ignore_index")).sum()
 
 
 def has_nll_weights(node: object) -> bool:
-    return saved_argument(node, "weight") is not None
+    return is_checkpointed(node, "weight") or saved_argument(node, "weight") is not None
+
+
+def get_scale_tensor(scaler: object) -> Tensor | None:
+    """The tensor by which a GradScaler multiplies a loss; None before its first use, or if torch does not tell."""
+    return getattr(scaler, "_scale", None)
 
 
 def pruned_name(method: Any) -> str:

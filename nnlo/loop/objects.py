@@ -45,6 +45,7 @@ from nnlo.tensors.named import (
 )
 from nnlo.tensors.sharded import has_shards, is_sharded, local_part
 from nnlo.tensors.structure import map_leaves
+from nnlo.torch_compat import get_scale_tensor
 
 #: The `EpochPolicy.moment` of objects that are prepared outside `Run.epochs` and `Run.steps`.
 OUTSIDE_LOOP = "no epoch"
@@ -200,6 +201,11 @@ class LoopObjects:
             if isinstance(part, torch.amp.GradScaler):
                 return part.scale(torch.ones((), dtype=torch.float32, device=device)) if part.is_enabled() else None
         return None
+
+    def get_own_loss_scale(self) -> Tensor | None:
+        """Return the very tensor by which a GradScaler multiplies the loss, or None."""
+        scalers = (part for part in self.parts if isinstance(part, torch.amp.GradScaler))
+        return next(map(get_scale_tensor, scalers), None)
 
     def list_trained(self) -> list[nn.Module]:
         """Return the models that have an optimized parameter, which excludes a teacher or a moving average."""

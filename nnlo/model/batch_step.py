@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
+from nnlo.logs import warn_once
 from nnlo.model.backward.derivatives import call_with_derivatives
 from nnlo.model.global_batch.divisors import Divisor, DivisorRecorder, read_divisor
 from nnlo.model.global_batch.reductions import LossReduction
@@ -168,7 +169,7 @@ class BatchStep:
             means of an epoch, each optimizer step counts by its samples, as in Keras.
         reads_divisor: In training, a result has the divisor of its loss's cross entropy as its weight.
         reads_any_mean: That holds for the divisor of any loss that is a single mean over a mask.
-        hides_graph: The step is compiled, so that this divisor has to be recorded while the step runs.
+        hides_graph: The step is compiled, or that loss lies in a checkpoint, so its divisor is recorded while it runs.
         micro_batching: With `micro_batch`, what cuts the batches for `run_in_micro_batches`, and for training.
         amp: The 16-bit type of autocast in `run_with_amp`, and so in validations and probes; None for no autocast.
         widens_inputs: Floats of 16 bits in a batch become float32, for a trial of such a step without autocast.
@@ -276,6 +277,8 @@ class BatchStep:
         if result.loss is None or (self.training and result.weight is not None):
             return result
         divisor = recorder.read() if recorder else read_divisor(result.loss, self.reads_any_mean)
+        if divisor and divisor.doubt:
+            warn_once(f"the loss may not be the mean over the pieces of a batch: {divisor.doubt}")
         if divisor is None and result.weight is None and result.loss == 0:  # as a step returns for lack of labels
             divisor = Divisor(0.0, 0.0)
         return result if divisor is None else result._replace(weight=divisor.weight, counted=divisor.labels)

@@ -17,6 +17,12 @@ class OutOfDeviceMemory(OptionsError, torch.OutOfMemoryError):
         return cls(f"the step has run out of device memory: {fix} ({describe_with_location(error)})")
 
 
+def lacks_memory(error: BaseException) -> bool:
+    """Whether an allocation has failed, on a device or on the host, for which torch has no class of its own."""
+    is_of_host = isinstance(error, MemoryError) or "DefaultCPUAllocator" in str(error)
+    return is_of_host or find_out_of_memory(error) is not None
+
+
 def find_out_of_memory(error: BaseException | None) -> BaseException | None:
     """The innermost `OutOfMemoryError` among `error` and its causes, which is torch's own; None if there is none."""
     found = None

@@ -106,15 +106,18 @@ def deterministic_kernels(is_wanted: bool) -> Iterator[None]:
         return
     was_on = torch.are_deterministic_algorithms_enabled()
     warned_only = torch.is_deterministic_algorithms_warn_only_enabled()
-    benchmarked = torch.backends.cudnn.benchmark
+    is_frozen = torch.backends.flags_frozen()  # type: ignore[no-untyped-call]
+    benchmarked = torch.backends.cudnn.benchmark and not is_frozen
     had_workspace = _CUBLAS_WORKSPACE in os.environ
     os.environ.setdefault(_CUBLAS_WORKSPACE, ":4096:8")
     torch.use_deterministic_algorithms(True)
-    torch.backends.cudnn.benchmark = False
+    if benchmarked:
+        torch.backends.cudnn.benchmark = False
     try:
         yield
     finally:
         torch.use_deterministic_algorithms(was_on, warn_only=warned_only)
-        torch.backends.cudnn.benchmark = benchmarked
+        if benchmarked:
+            torch.backends.cudnn.benchmark = True
         if not had_workspace:
             os.environ.pop(_CUBLAS_WORKSPACE, None)

@@ -1,8 +1,11 @@
 """On real ranks, each term of a loss counts by its own divisor, in `run.backward` and in `fit`."""
 
+from functools import partial
+
 import pytest
 import torch
 import torch.nn.functional as F
+from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
@@ -14,7 +17,9 @@ from tests.support.loss_terms import (
     BATCH,
     CLASS_WEIGHTS,
     COUNTED,
+    IN_DOUBT,
     NONLINEAR,
+    OF_ONE_ROW,
     OVER_ALL_SAMPLES,
     TERMS,
     Heads,
@@ -24,6 +29,7 @@ from tests.support.loss_terms import (
     draw_sum,
     look,
     make_loader,
+    make_sparse_loader,
     train_plainly,
 )
 
@@ -118,6 +124,40 @@ def body_a_nonlinear_form_is_refused_before_its_first_step(comm, name):
     model = Heads()
     assert_refused(comm, lambda run: train(run, as_step(NONLINEAR[name]), model), "not linear.*nnlo.gather")
     assert torch.equal(as_vector(model), as_vector(Heads()))
+
+
+@pytest.mark.parametrize("name", IN_DOUBT)
+def body_a_step_in_doubt_is_refused(comm, name):
+    for make in (make_loader, make_sparse_loader):
+        work = partial(train, step=as_step(IN_DOUBT[name]), model=Heads(), loader=make())
+        assert_refused(comm, work, "count of at most 1.*nnlo.gather")
+
+
+def body_a_masked_mean_with_one_row_is_not_in_doubt(comm):
+    for name, criterion in OF_ONE_ROW.items():
+        model, step = Heads(), as_step(criterion)
+        with running(comm, split_batches=True) as run:
+            train(run, step, model, make_sparse_loader())
+        assert float((as_vector(model) - train_plainly(step, loader=make_sparse_loader())[0]).abs().max()) < 1e-11, name
+
+
+def body_a_masked_sum_in_the_place_of_a_mean_is_refused(comm):
+    step = as_step(lambda v: v.errors[v.known].mean() if v.known.any() else (v.output * v.mask).sum())
+    assert_refused(comm, lambda run: train(run, step, Heads()), "also for no rows")
+
+
+def body_a_nonlinear_term_is_refused_once_it_has_a_factor(comm):
+    factors = iter([0.0, 0.0, 0.1])
+    step = as_step(lambda v: v.errors.mean() + next(factors) * v.errors.mean().sqrt())
+    assert_refused(comm, lambda run: train(run, step, Heads()), "not linear")
+    assert next(factors, None) is None
+
+
+@pytest.mark.parametrize("name", ["mask", "ignored labels"])
+def body_a_divisor_within_a_selective_checkpoint_is_refused(comm, name):
+    keep = partial(create_selective_checkpoint_contexts, [torch.ops.aten.addmm.default])
+    step = partial(checkpoint, as_step(COUNTED[name]), use_reentrant=False, context_fn=keep)
+    assert_refused(comm, lambda run: train(run, step, Heads()), "checkpoint holds a divisor")
 
 
 def body_a_nonlinear_form_of_gathered_rows_is_right(comm):

@@ -1,11 +1,13 @@
 """Terms of losses with all kinds of divisors, data on which those differ between parts, and a plain loop for them."""
 
 import random
+from functools import partial
 from types import SimpleNamespace
 
 import torch
 import torch.nn.functional as F
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
 BATCH = 16
@@ -61,6 +63,30 @@ def _fill_slots(*terms):
 
 def _two_tasks(v):
     return torch.stack([F.cross_entropy(v.output, v.labels), F.mse_loss(v.output, v.target)])
+
+
+def _two_quotients(v, count):
+    return (v.errors * v.mask / count + v.errors.sqrt() * v.mask / count).sum()
+
+
+def _chunks(v, term):
+    return sum(term(*chunk) for chunk in zip(v.output.split(5), v.target.split(5), v.labels.split(5), strict=True))
+
+
+def _heads(v, term):
+    return sum(term(v.classes == head, head) for head in v.classes.unique().tolist())
+
+
+def _cross_entropy_over_chunks(v):
+    count = v.known.sum().clamp(min=1)
+    return _chunks(v, lambda output, _, labels: F.cross_entropy(output, labels, reduction="sum") / count)
+
+
+def _checkpointed_chunks(v):
+    def compute(output, target, labels):
+        return F.mse_loss(output * (labels[:, None] + 200), target, reduction="sum") * 1e-5
+
+    return _chunks(v, partial(checkpoint, compute, use_reentrant=False)) / (v.labels + 200).sum()
 
 
 #: Means whose divisors are not the samples.
@@ -127,8 +153,24 @@ ALONE = {
     "slots": lambda v: _fill_slots(v.errors.mean(), F.cross_entropy(v.output, v.classes)).sum(),
     "a dot product of columns": lambda v: v.errors.mean(0) @ CLASS_WEIGHTS.to(v.x.device),
     "a trace": lambda v: torch.trace(v.errors.T @ v.errors) / len(v.x),
-    "an anchor as wide as a part": lambda v: v.errors.mean() + (v.model.body[0].weight.T - torch.ones(5, 8)).norm(),
-}
+    "two quotients in one sum": lambda v: _two_quotients(v, v.mask.sum().clamp(min=1)),
+    "weighted columns over a tensor": lambda v: v.errors.mean(0) @ CLASS_WEIGHTS.to(v.x.device) / v.x.new_tensor(14.0),
+    "a small constant divisor": lambda v: v.errors.sum() / v.x.new_tensor(0.5) / len(v.x),
+    "a constant divisor of 1": lambda v: (v.errors.mean() + sum(one.pow(2).sum() for one in v.model.parameters())) / 1,
+    "dice with the factor 0": lambda v: v.errors.mean() + 0 * _dice(v, (0, 1)) + 0.0 * _dice(v, 0),
+    "rmse with a tensor of 0": lambda v: COUNTED["mask"](v) + v.x.new_zeros(()) * v.errors.mean().sqrt(),
+    "chunks times their shares": lambda v: _chunks(v, lambda a, b, _: F.mse_loss(a, b) * (len(a) / len(v.x))),
+    "chunks over the samples": lambda v: _chunks(v, lambda a, b, _: F.mse_loss(a, b, reduction="sum") / len(v.x)),
+    "chunks over one count": _cross_entropy_over_chunks,
+    "checkpointed chunks": _checkpointed_chunks,
+    "heads times their shares": lambda v: _heads(
+        v, lambda rows, head: (1 + head) * (rows.double().mean() * v.errors[rows, : 1 + head].mean())
+    ),
+    "heads with cross entropies": lambda v: 0.1 * v.errors.mean() + _heads(
+        v, lambda rows, head: int(rows.sum()) / len(rows) * F.cross_entropy(v.output[rows] * head, v.classes[rows])
+    ),
+    "an anchor as wide as a part": lambda v: v.errors.mean() + (v.model.body[0].weight.T - v.x.new_ones(5, 8)).norm(),
+}  # fmt: skip
 #: Sums over a mask that count by all samples, which a part without rows cannot show.
 OVER_ALL_SAMPLES = {
     "a sum": lambda v: v.errors[v.known].sum() / len(v.x) if v.known.any() else v.output.sum() * 0,
@@ -151,7 +193,7 @@ def _correlation(v):
 NONLINEAR = {
     "rmse": lambda v: F.mse_loss(v.output, v.target).sqrt(),
     "flooding before it is active": lambda v: (v.errors.mean() - 1e-3).abs() + 1e-3,
-    "dice with the factor 0": lambda v: v.errors.mean() + 0 * _dice(v, (0, 1)),
+    "dice with a tiny factor": lambda v: v.errors.mean() + 1e-12 * _dice(v, (0, 1)),
     "dice by class": lambda v: _dice(v, 0),
     "matching of means": lambda v: F.mse_loss(v.output.mean(0), v.target.mean(0)),
     "a norm": lambda v: (v.output - v.target).norm() / len(v.x),
@@ -160,6 +202,37 @@ NONLINEAR = {
     "a product of means": lambda v: v.errors.mean() * F.cross_entropy(v.output, v.classes),
 }
 TERMS = COUNTED | BY_SAMPLES
+#: Sums over all rows that are divided by the number of some, of which a part has none.
+IN_DOUBT = {
+    "a clamp": lambda v: v.errors.sum() / v.known.sum().clamp(min=1),
+    "a number": lambda v: v.errors.sum() / max(1.0, v.known.sum().item()),
+    "an epsilon": lambda v: v.errors.sum() / (v.known.sum() + 1e-12),
+    "weights": lambda v: (v.errors * (0.25 + 0.5 * v.mask)).sum() / max(1, int(v.known.sum())),
+    "two masks": lambda v: (v.errors * v.mask + 0.1 * v.errors * (1 - v.mask)).sum() / v.mask.sum().clamp(min=1),
+    "two sums": lambda v: (v.errors[v.known].sum() + 0.1 * v.errors[~v.known].sum()) / v.known.sum().clamp(min=1),
+    "elements": lambda v: (v.errors / v.known.sum().clamp(min=1)).sum(),
+    "beside a mean": lambda v: F.cross_entropy(v.output, v.classes) + IN_DOUBT["a clamp"](v),
+}
+#: Masked means that count their rows, even if a part has only one.
+OF_ONE_ROW = {
+    name: COUNTED[name]
+    for name in ("clamp", "hidden mask", "where", "chunks", "a mask on means", "a dot product", "a norm of some rows")
+} | {
+    "selected": lambda v: v.errors[v.known].sum() / max(1, int(v.known.sum())),
+    "labels": lambda v: F.cross_entropy(v.output, v.labels, reduction="sum") / v.known.sum().clamp(min=1),
+    "weighted": lambda v: (v.errors * (v.mask * v.weights[:, None])).sum() / v.known.sum().clamp(min=1),
+    "small weights": lambda v: (v.errors.sum(1) * (v.weights / 50)).sum() / (v.weights / 50).sum(),
+    "signed weights": lambda v: (v.errors.sum(1) * (v.weights - 0.7)).sum() / (v.weights - 0.7).sum(),
+}
+
+
+def make_sparse_loader():
+    """In some batches, each of three parts has one label or none."""
+    loader = make_loader()
+    known = loader.dataset.tensors[1]
+    known[BATCH:] = False
+    known[[BATCH + 1, BATCH + 7, 2 * BATCH, 2 * BATCH + 6, 2 * BATCH + 12]] = True
+    return loader
 
 
 def draw_sum(seed):

@@ -166,7 +166,10 @@ class Accumulator:
         has_own_parts = self._most and not self._objects.distributed.roots  # DDP and FSDP mix those of all workers
         if not (has_own_parts or self._stepping.divides_batches):
             return None
-        return read_divisor(result.loss, reads_any_mean=bool(self._most))
+        divisor = read_divisor(result.loss, reads_any_mean=bool(self._most))
+        if divisor and divisor.doubt:
+            raise OptionsError(f"run.accumulate(): the pieces of a batch cannot be weighted, since {divisor.doubt}")
+        return divisor
 
     def _backward(self, result: StepResult, weight: float | None, named: Any) -> Tensor:
         assert result.loss is not None

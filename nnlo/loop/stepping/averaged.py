@@ -190,7 +190,7 @@ class AveragedStepping(Stepping):
         self, loss: Tensor, batches: LossBatches, rendezvous: StepRendezvous, mean: GradientMean
     ) -> tuple[Tensor, LossBatches]:
         """Return the loss to differentiate, and the batches with its divisor."""
-        counted, divisor = self._terms.count(loss, batches, rendezvous, mean)
+        counted, divisor = self._terms.count(loss, batches, rendezvous, mean, self.state.objects.get_own_loss_scale())
         if Observer.current:
             Observer.current.see_loss(counted, divisor)
         if not batches.weight:

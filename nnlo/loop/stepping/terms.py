@@ -19,10 +19,11 @@ from nnlo.loop.collectives import Collectives
 from nnlo.loop.data.iterators import LossBatches
 from nnlo.loop.roles.averaging import GradientMean
 from nnlo.loop.roles.step_rendezvous import RECORD, Call, StepRendezvous
-from nnlo.model.global_batch.divisors import is_single_mean
+from nnlo.model.global_batch.divisors import HIDDEN, IN_DOUBT, is_single_mean
 from nnlo.model.global_batch.terms import nodes
-from nnlo.model.global_batch.terms.form import Form, read_form
+from nnlo.model.global_batch.terms.form import Form
 from nnlo.model.global_batch.terms.nonlinear import read_witness
+from nnlo.model.global_batch.terms.reading import read_form
 from nnlo.model.global_batch.terms.shares import LossSummary, PartLosses, Plan, Summariser, find_shares, make_summands
 from nnlo.model.global_batch.terms.weighing import weigh_terms
 
@@ -39,6 +40,11 @@ _ZIPPED = (
     "run.backward(): the batches of two loaders are divided unequally among the workers, and nnlo cannot tell which of "
     "them a term of the loss belongs to: give each loss its own run.backward(loss, batch=batch)"
 )
+_REFUSALS = {
+    Plan.NONLINEAR: _NONLINEAR,
+    Plan.IN_DOUBT: f"run.backward(): the workers' parts may not give the gradient of the batch, since {IN_DOUBT}",
+    Plan.HIDDEN: f"run.backward(): the workers' parts cannot be weighted, since {HIDDEN}, or pass samples=",
+}
 
 
 class LoopTerms:
@@ -52,17 +58,20 @@ class LoopTerms:
         self._refusal = ""
 
     def count(
-        self, loss: Tensor, batches: LossBatches, rendezvous: StepRendezvous, mean: GradientMean
+        self, loss: Tensor, batches: LossBatches, rendezvous: StepRendezvous, mean: GradientMean, scale: Tensor | None
     ) -> tuple[Tensor, float | None]:
-        """Compare the loss with the others' if need be. Return the loss to differentiate, and `LossBatches.divisor`."""
+        """Compare the loss with the others' if need be. Return the loss to differentiate, and `LossBatches.divisor`.
+
+        `scale` is that of the script's GradScaler.
+        """
         has_gathered = self._collectives.state.has_gathered
-        form = self._form = read_form(loss, batches.samples if batches.weight else 0, has_gathered)
+        form = self._form = read_form(loss, batches.samples if batches.weight else 0, has_gathered, scale)
         is_zipped = batches.is_zipped and not self._collectives.state.has_gathered_outputs
         for term in form.pieces if is_zipped else ():  # another loader's parts may be equal where these are not
             term.is_count = True
         if not (mean.adds_on_device and not loss.is_cpu):
             form.read_devices()
-        own = self._summarise(loss, form, batches.weight, form.samples, self._read_witness(form))
+        own = self._summarise(form, batches.weight, form.samples, self._read_witness(form))
         is_unclear = is_zipped and _is_unclear(form, batches)
         compare = partial(self._compare, rendezvous, mean, loss, own, is_unclear)
         if _is_simple(form, own) and not is_zipped and math.isnan(own.witness):
@@ -101,17 +110,22 @@ class LoopTerms:
 
         A worker `is_late` if its own loss has needed no comparison. It keeps the divisor that it has chosen.
         """
-        rows = await rendezvous.meet(Call.TERMS, record=[is_late, is_unclear], message=[own.encode()])
-        if rendezvous.is_aborted:
-            return None, None
+        while True:
+            rows = await rendezvous.meet(Call.TERMS, record=[is_late, is_unclear], message=[own.encode()])
+            if rendezvous.is_aborted:
+                return None, None
+            summaries = list(map(LossSummary.decode, await rendezvous.receive()))
+            comparison = PartLosses([part for part in summaries if part.samples])
+            if not comparison.needs_reading:
+                break
+            assert self._form is not None
+            own = self._summarise(self._form.read_devices(), own.weight, own.rows, own.witness)
         are_late, are_unclear = rows[:, RECORD : RECORD + 2].T.tolist()
-        summaries = list(map(LossSummary.decode, await rendezvous.receive()))
-        comparison = PartLosses([part for part in summaries if part.samples])
         plan = comparison.choose_plan()
         if any(are_unclear):
             self._refusal = _ZIPPED
-        elif plan is Plan.NONLINEAR:
-            self._refusal = _NONLINEAR
+        elif plan in _REFUSALS:
+            self._refusal = _REFUSALS[plan]
         elif plan is Plan.DIFFERENT and not all(map(_follows_samples, comparison.filled)):
             self._refusal = _DIFFERENT
         by_samples = math.nan if any(are_late) else None
@@ -135,8 +149,10 @@ def _is_simple(form: Form, own: LossSummary) -> bool:
     """Whether a worker knows by itself how its loss counts. Without rows, the others tell whether its samples count."""
     if form.is_blank:
         return not form.samples
-    if not form.counted or not form.samples:
-        return True
+    if own.may_be_in_doubt:
+        return False
+    if not form.counted or not form.samples:  # a masked sum may stand in for the masked mean of other parts
+        return not (form.samples and any(term.masks and term.name in nodes.SUMS for term in form.terms))
     return is_single_mean(form) and not own.needs_device and bool(own.divisors[0] or not own.may_count_samples[0])
 
 
@@ -150,7 +166,7 @@ def _match_divisor(comparison: PartLosses, own: LossSummary, decided: list[LossS
 
 def _follows_samples(part: LossSummary) -> bool:
     """False if some divisor of a part is evidently no multiple of its samples."""
-    return math.isnan(part.columns) and not any(divisor % part.samples > 1e-3 for divisor in part.divisors)
+    return math.isnan(part.columns) and bool(part.follows_samples)
 
 
 def _is_unclear(form: Form, batches: LossBatches) -> bool:

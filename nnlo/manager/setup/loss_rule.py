@@ -29,6 +29,8 @@ from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, NamedTuple
 
+from torch import nn
+
 from nnlo.adapter import adapter_of
 from nnlo.combinations import AVERAGING, SUMMED_LOSS
 from nnlo.comm.agreement import all_gather_object, run_and_gather, run_on_all
@@ -62,6 +64,7 @@ from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.inspect.reachable import list_generators
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.inspect.step_state import get_step_state
+from nnlo.model.inspect.walker import is_users
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.scores.pairing import Pairing
 from nnlo.model.sync_norm.layers import list_norms
@@ -281,7 +284,9 @@ async def _compare_parts(
         if facts is None or worker >= TRYING_WORKERS:
             return list(PartsVerdict())
         needs_most = bool(gathering.failure_on_part) and job.loss_rule.gathers
-        samples = TrialSamples(job, data, state.module, worker, needs_most=needs_most)
+        may_read_labels = not is_vouched_for(job, facts) or job.loss.step.weight is BatchWeight.GIVEN
+        looks_on = may_read_labels or has_own_layers(state.module)
+        samples = TrialSamples(job, data, state.module, worker, needs_most=needs_most, looks_on=looks_on)
         return list(try_parts(job, state, samples, facts, list_changing(layout) if can_compute_whole else None))
 
     found = await run_and_gather(transport, try_own_samples)
@@ -299,6 +304,11 @@ async def _compare_parts(
         has_joined=any(one.has_joined for one in verdicts),
     )
     return PartsVerdict(Relation.FAILURE, failure) if failure and verdict.relation is Relation.UNKNOWN else verdict
+
+
+def has_own_layers(module: nn.Module) -> bool:
+    """Return whether a model has code of the user's, which may relate the samples of a batch."""
+    return any(is_users(type(layer).__module__) for layer in module.modules())
 
 
 def list_changing(layout: Layout) -> list[str]:
@@ -322,7 +332,8 @@ def _conclude(
     if Observer.current and (any(found.obstacle for found in findings) or not _can_defer(job, steps[0])):
         Observer.current.see_obstacles(Feature.GATHER_LOSS, [cure])
     is_untried = verdict.relation is Relation.UNKNOWN and verdict.detail not in ("", SINGLE_SAMPLE)
-    is_whole = (verdict.is_fault or (is_untried and not _is_vouched_for(gathering))) and _can_compute_whole(job, state)
+    may_divide = is_vouched_for(job, steps[0]) or job.loss_rule.weighs_terms  # which get a trial in the first step
+    is_whole = (verdict.is_fault or (is_untried and not may_divide)) and _can_compute_whole(job, state)
     if warns and is_untried and not (is_whole or job.loss_rule.weighs_terms):
         LOG.info("nnlo cannot compare a batch with its parts, and takes their mean: %s", verdict.detail)
     if _divides(job):
@@ -350,12 +361,11 @@ def _conclude(
     return job
 
 
-def _is_vouched_for(gathering: _Gathering) -> bool:
-    """Return whether batches may be divided although no trial could be made. Terms get theirs in the first step."""
-    job, steps, _ = gathering
-    is_known = _can_defer(job, steps[0]) and job.loss.reduction in (LossReduction.MEAN, LossReduction.SUM)
+def is_vouched_for(job: JobPlan, facts: StepFacts) -> bool:
+    """Return whether batches may be divided although no trial could be made."""
+    is_known = _can_defer(job, facts) and job.loss.reduction in (LossReduction.MEAN, LossReduction.SUM)
     is_given = job.loss.step.weight is BatchWeight.GIVEN
-    return is_known or is_given or gathering.sees_batch or job.loss_rule.calls_gather or job.loss_rule.weighs_terms
+    return is_known or is_given or job.loss_rule.gathers or job.loss_rule.calls_gather
 
 
 def _divide(gathering: _Gathering, division: Division) -> JobPlan:
@@ -406,6 +416,8 @@ def _describe_fault(gathering: _Gathering, verdict: PartsVerdict, loss_cure: str
             f"the model's buffer '{verdict.detail}' depends on which samples are computed together: {_IN_FORWARD}, or "
             "derive a layer that calls F.batch_norm from torch's BatchNorm"
         )
+    if verdict.relation is Relation.LOSS and verdict.detail:
+        return verdict.detail
     if verdict.has_unequal_rows:
         return f"the outputs of the parts differ in more than their first axis, and cannot be gathered: {FOR_TOKENS}"
     is_loss_right = gathering.sees_batch or (_can_defer(job, steps[0]) and job.loss.reduction is LossReduction.MEAN)

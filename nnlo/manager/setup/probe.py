@@ -33,7 +33,7 @@ from nnlo.model.global_batch.divisors import is_mean_of_rows, list_cross_entropi
 from nnlo.model.global_batch.gathered_loss import list_loss_rows
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.global_batch.step_group import GatherCalls
-from nnlo.model.global_batch.terms.form import read_form
+from nnlo.model.global_batch.terms.reading import read_form
 from nnlo.model.global_batch.token_padding import find_ignored_label, list_compared_inputs
 from nnlo.model.inputs import split_labels
 from nnlo.model.inspect.batch_hooks import has_batch_hooks
@@ -71,6 +71,7 @@ class StepFacts:
     Attributes:
         is_weight_known: False if `weight` may not be what the model's own loss is the mean over.
         reads_divisor: Whether the parts of a batch have to count by the divisor of a cross entropy in that loss.
+        hides_graph: Whether an activation checkpoint holds that divisor.
         has_class_weights: Whether that cross entropy has class weights.
         fits_default_metrics: Whether the metrics that nobody asked for can be measured; otherwise they are left out.
         unused: The trainable parameters that got no gradient, if they were asked for.
@@ -102,6 +103,7 @@ class StepFacts:
     names: Collection[str] = ()
     is_weight_known: bool = True
     reads_divisor: bool = False
+    hides_graph: bool = False
     has_class_weights: bool = False
     fits_default_metrics: bool = False
     unused: Collection[str] = ()
@@ -292,6 +294,7 @@ def _try_training(
         if cross_entropies or (_has_micro_batches(job) and is_mean_of_rows(form)):
             has_weights = any(map(has_nll_weights, cross_entropies))
             facts = replace(facts, reads_divisor=True, has_class_weights=has_weights, is_weight_known=True)
+            facts = replace(facts, hides_graph=bool(form.checkpointed))
     may_pad = job.divides_batches and result.loss is None and loss.reduction is not LossReduction.MEAN
     in_loss = TargetRecorder()
     generators = fingerprint_rng()
@@ -451,7 +454,7 @@ def adapt_to_facts(job: JobPlan, facts: StepFacts) -> JobPlan:
     step = replace(step, label_name=facts.label_name, ignored_label=facts.unscored_label)
     step = replace(step, weight=BatchWeight(facts.weight))
     if facts.reads_divisor and step.weight is not BatchWeight.GIVEN:
-        step = replace(step, reads_divisor=True, reads_any_mean=_has_micro_batches(job))
+        step = replace(step, reads_divisor=True, reads_any_mean=_has_micro_batches(job), hides_graph=facts.hides_graph)
         if step.weight is BatchWeight.SAMPLES:  # the means of an epoch stay those of undivided batches
             step = replace(step, counts_terms=True, weight=BatchWeight.DIVISOR)
         else:

@@ -17,16 +17,31 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from nnlo.model.global_batch.terms import nodes
-from nnlo.model.global_batch.terms.form import Form, read_form
-from nnlo.model.global_batch.terms.shares import list_numbers
+from nnlo.model.global_batch.terms.form import Form
+from nnlo.model.global_batch.terms.reading import read_form
+from nnlo.model.global_batch.terms.rows import CountHistory, Suspicion, inspect_count
 from nnlo.torch_compat import is_in_func_transform, read_nll_divisor
+
+#: Why the pieces of a batch cannot be weighted, and the cure.
+IN_DOUBT = (
+    "a sum is divided by a count of at most 1, as by max(1, positives), and has rows that this count leaves out: "
+    "compute the loss from output, labels = nnlo.gather((output, labels))"
+)
+HIDDEN = (
+    "an activation checkpoint holds a divisor or a factor of the loss: return a sum from the checkpoint, as with "
+    'reduction="sum", and divide and multiply it outside'
+)
 
 
 class Divisor(NamedTuple):
-    """What a loss is the mean over: the sum of the class weights of the labels that count, and their number."""
+    """What a loss is the mean over: the sum of the class weights of the labels that count, and their number.
+
+    If it has a `doubt`, that says why the batches or micro-batches may not give the gradient of their whole.
+    """
 
     weight: float
     labels: float
+    doubt: str = ""
 
 
 def read_divisor(loss: Tensor, reads_any_mean: bool = False) -> Divisor | None:
@@ -35,12 +50,19 @@ def read_divisor(loss: Tensor, reads_any_mean: bool = False) -> Divisor | None:
     It is None if the loss has no cross entropy of this rank's rows, unless `reads_any_mean` and `is_mean_of_rows`.
     """
     form = read_form(loss, 0, may_gather=True)
-    if cross_entropies := list_cross_entropies(form):
+    cross_entropies = list_cross_entropies(form)
+    if form.checkpointed and not form.may_run_checkpoint:
+        return Divisor(1.0, 1.0, HIDDEN)
+    if cross_entropies:
         return _add_up(list(map(read_nll_divisor, cross_entropies)))
     if not (reads_any_mean and is_mean_of_rows(form)):
-        return None
-    divisor = list_numbers(form.read_devices())[0]
-    return Divisor(divisor, divisor) if 0 <= divisor < math.inf else None
+        return Divisor(1.0, 1.0, HIDDEN) if reads_any_mean and form.hides_divisor else None
+    term = form.terms[0]
+    has_rows, suspicion = inspect_count(form, term, CountHistory())
+    divisor = float(term.divisor or 0.0) * has_rows
+    return (
+        Divisor(divisor, divisor, IN_DOUBT if suspicion is Suspicion.COUNT else "") if 0 <= divisor < math.inf else None
+    )
 
 
 def list_cross_entropies(form: Form) -> list[Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Container, Sequence
 from contextlib import suppress
 from typing import Any, Protocol
@@ -18,6 +19,12 @@ _WRITING_OPERATORS = ("__setitem__", "__iadd__", "__isub__", "__imul__", "__itru
 _METADATA_METHODS = ("requires_grad_", "detach_", "share_memory_", "set_")
 #: The number of elements from which a tensor is large, so that a copy of it needs a reason.
 LARGE = 1 << 16
+_INTEGERS = {
+    torch.float16: torch.int16,
+    torch.bfloat16: torch.int16,
+    torch.float32: torch.int32,
+    torch.float64: torch.int64,
+}
 
 
 class SavedTensor:
@@ -41,6 +48,21 @@ class SavedTensor:
         self.is_written = True
         if self.values is self.memory:
             self.values = self.memory.clone()
+
+    @property
+    def can_flip(self) -> bool:
+        """Whether it is a trainable tensor without a copy, of a type that `flip_bits` takes."""
+        is_plain = self.tensor.dtype in _INTEGERS and self.tensor.requires_grad and self.memory.dim() > 0
+        return self.values is self.memory and is_plain and type(self.memory) is Tensor
+
+    def flip_bits(self, share: float) -> None:
+        """Change each value by about this `share`, which needs no copy, since a second call undoes it exactly."""
+        bit = max(0, round(math.log2(share / torch.finfo(self.memory.dtype).eps)))
+        # Without `data`, the version would count it. A copy that a pass has made since the first call has it too.
+        for values in [self.memory] if self.values is self.memory else [self.memory, self.values]:
+            for block in torch.split(values.data.view(_INTEGERS[values.dtype]), 1 + LARGE // values[0].numel()):
+                has_higher_bits = (block << 1) >> (bit + 2) != 0  # without the sign, so that zeros stay zeros
+                block ^= has_higher_bits.to(block.dtype) << bit
 
     def is_changed(self, current: Tensor | None, may_move: bool = False) -> bool:
         """Whether `current`, which has the tensor's name now, is another one, was written to, or has other values.

@@ -164,7 +164,7 @@ class Snapshot:
         self._undo.append(partial(_restore_classes, [(owner, type(owner)) for owner in owners]))
         self._undo.append(partial(_restore_trainable, [(one, one.requires_grad) for one in module.parameters()]))
         unregistered = [value for value in values if type(value) is Tensor and not value.requires_grad]
-        saved = [SavedTensor(tensor) for tensor in (*unregistered, *tensors) if not has_escaped(tensor)]
+        saved = [SavedTensor(one) for one in (*unregistered, *tensors) if not (has_escaped(one) or one.is_nested)]
         self._undo += [partial(one.restore, is_thorough=False) for one in saved]
         return self
 

@@ -102,6 +102,17 @@ class SavedState:
             enter()
             yield
 
+    @contextmanager
+    def shifting(self, share: float) -> Iterator[set[Tensor]]:
+        """Around `undoing`, change the trainable weights that have no copy by about this `share`; yields them."""
+        uncopied = [saved for saved in self.tensors.values() if share and saved.can_flip]
+        chosen = list({saved.memory.data_ptr(): saved for saved in uncopied}.values())
+        with ExitStack() as undo:
+            for saved in chosen:
+                saved.flip_bits(share)
+                undo.callback(saved.flip_bits, share)
+            yield {saved.tensor for saved in uncopied}
+
     def _save_reached(self) -> Snapshot:
         if self._reached is None:
             self._reached = Snapshot()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -52,8 +52,8 @@ def switch_off_scripted_dropout(module: nn.Module) -> None:
 
 
 @torch.no_grad()
-def change_weights(module: nn.Module, shift: float) -> None:
-    """Fill the trainable weights that are all zero, and change each weight by the share `shift`, always alike."""
+def change_weights(module: nn.Module, shift: float, shifted: Container[Tensor] = frozenset()) -> None:
+    """Fill the trainable weights that are all zero, and change those not yet `shifted` by that share, always alike."""
     trainable = [one for one in module.parameters() if one.requires_grad and one.layout is torch.strided]
     with isolated_rng(0):
         for weights in trainable:
@@ -62,7 +62,8 @@ def change_weights(module: nn.Module, shift: float) -> None:
     if shift:
         with isolated_rng(0):
             for weights in trainable:
-                weights.addcmul_(weights, torch.randn_like(weights), value=shift)
+                if weights not in shifted:
+                    weights.addcmul_(weights, torch.randn_like(weights), value=shift)
 
 
 class WithoutNoise(TorchFunctionMode):

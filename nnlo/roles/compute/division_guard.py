@@ -2,11 +2,12 @@
 
 Between the forward and the backward pass, the workers compare the forms of their losses, and each term gets its share
 (`model/global_batch/terms/`). A form that no trial has seen is tried before it is applied. The trial is also repeated
-at the start of the epochs 2, 4, 8 and so on. Once it finds a fault, one worker computes each batch whole.
+at the start of each epoch, though after the 10th at most once in 200 steps. Once it finds a fault, one worker computes
+each batch whole. So it does with a single batch whose terms cannot get their shares.
 
 That meeting would cost a small step on a CPU a fifth of its time. There, a worker takes the usual case for granted, and
 sends a `digest` of its loss with the round's statistics. If the digests differ, the workers compute the batch again,
-and meet in each step until the next of those epochs.
+and meet in each step until the next such trial.
 
 No checkpoint holds any of this. A resumed run, and a group that has lost a worker, begin with a trial.
 """
@@ -15,7 +16,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import NoReturn
 
@@ -25,7 +26,9 @@ from nnlo.data.loader import Batch
 from nnlo.errors import TrainingError
 from nnlo.logs import LOG
 from nnlo.model.batch_step import StepResult
-from nnlo.model.global_batch.terms.form import Form, FormKeys, read_form
+from nnlo.model.global_batch.divisors import HIDDEN, IN_DOUBT
+from nnlo.model.global_batch.terms.form import Form, FormKeys
+from nnlo.model.global_batch.terms.reading import read_form
 from nnlo.model.global_batch.terms.shares import (
     ANY_DIGEST,
     UNUSUAL_DIGEST,
@@ -40,6 +43,7 @@ from nnlo.model.global_batch.terms.weighing import summarise_result, weigh_resul
 from nnlo.model.losses import Loss
 from nnlo.roles.compute.step_calls import Sequel, StepCalls
 from nnlo.roles.context import RankContext
+from nnlo.tensors.rows import Bytes
 from nnlo.training.plan.job_plan import JobPlan
 
 _LATE_GATHER = "nnlo.gather() was not called for the first batch: call it in every step"
@@ -51,6 +55,10 @@ _DIFFERENT = (
     "the losses of the parts have different terms, or divide each column by itself: compute each mean as a term of its "
     "own, also for no rows"
 )
+_REASONS = {Plan.DIFFERENT: _DIFFERENT, Plan.IN_DOUBT: IN_DOUBT, Plan.HIDDEN: HIDDEN}
+#: So many epochs begin with a trial. A later one does if so many steps have passed since the last trial.
+_TRIED_EPOCHS = 10
+_STEPS_BETWEEN_TRIALS = 200
 #: Batches are computed whole for good if so many steps have passed, and no trial has vouched for any form.
 _MOST_UNTRIED = 4
 #: The user is warned once so many single batches have been computed whole, if they are at least this share of all.
@@ -87,6 +95,7 @@ class DivisionGuard:
         self._summarise = Summariser()
         self._calls: StepCalls
         self._next_epoch = 0 if context.resuming else 1
+        self._steps_since_trial = math.inf
         self._untried: Counter[int] = Counter()  # the steps with each form for which no trial has vouched
         self._steps = self._whole_steps = 0
         self._has_warned = False
@@ -99,7 +108,7 @@ class DivisionGuard:
     def connect(self, calls: StepCalls) -> None:
         """Go on with a new group of workers."""
         if hasattr(self, "_calls"):  # whose workers may have been interrupted in a trial
-            self._next_epoch = 0
+            self._next_epoch, self._steps_since_trial = 0, math.inf
         self._calls = calls
         self._may_defer = self.defers = False
 
@@ -109,11 +118,18 @@ class DivisionGuard:
 
     # The trial at the start of some epochs, in which all workers take part.
 
-    def is_trial_due(self, epoch: int) -> bool:
-        return epoch >= self._next_epoch and self.trial is not None and not self._calls.has_given_up
+    def begin_batch(self, epoch: int) -> bool:
+        """Return whether a trial is due. All workers call this for each batch, also those without samples."""
+        self.forget()
+        self._steps_since_trial += 1
+        if epoch < self._next_epoch:
+            return False
+        self._next_epoch = epoch + 1
+        is_due = epoch < _TRIED_EPOCHS or self._steps_since_trial >= _STEPS_BETWEEN_TRIALS
+        return is_due and self.trial is not None and not self._calls.has_given_up
 
-    async def repeat_trial(self, epoch: int, find_fault: Callable[[], str]) -> None:
-        self._next_epoch = 2 ** (epoch + 1).bit_length() - 1
+    async def repeat_trial(self, find_fault: Callable[[], str]) -> None:
+        self._steps_since_trial = 0
         await self._agree(Sequel.DONE, find_fault())
         self.defers = self._may_defer
 
@@ -153,7 +169,7 @@ class DivisionGuard:
         return self.trial is not None and form.signature not in self.trial.signatures and not form.is_blank
 
     def read(self, result: StepResult) -> StepResult:
-        """Read the terms of a forward pass, in the thread that has run it: a checkpoint may run again for that."""
+        """Read the terms of a forward pass, in the thread that has run it, whose stream has the divisors."""
         self._started = self._read_form(result)
         self._own = self._summarise_started(reads_devices=self._torch_group is None)
         return result
@@ -192,20 +208,21 @@ class DivisionGuard:
         own = self._own
         sequel = max(self._choose_sequel(self._started[1]), Sequel.SUM if own.needs_device else Sequel.DONE)
         messages = await calls.compare(sequel, own.encode())
-        if calls.sequel is Sequel.SUM and calls.has_followers:  # who could not take part in a sum on the devices
+        # Followers could not take part in a sum on the devices.
+        if calls.sequel is Sequel.SUM and (calls.has_followers or _decode(messages).needs_reading):
             own = self._summarise_started(reads_devices=True)
             messages = await calls.compare(Sequel.DONE, own.encode())
         if calls.sequel is Sequel.GIVE_UP:
             self._warn_of_giving_up(_LATE_GATHER)
         if calls.sequel > Sequel.SUM:
             self._give_up_part(_UNTRIED)
-        self._follow(own, PartLosses(list(map(LossSummary.decode, messages))))
+        self._follow(own, _decode(messages))
 
     def _follow(self, own: LossSummary, comparison: PartLosses) -> None:
         plan = comparison.choose_plan()
-        if plan is Plan.DIFFERENT or (plan is Plan.BY_DIVISORS and comparison.is_ambiguous):
+        if plan in _REASONS or (plan is Plan.BY_DIVISORS and comparison.is_ambiguous):
             self._calls.sequel = Sequel.WHOLE
-            self._give_up_part(_DIFFERENT)
+            self._give_up_part(_REASONS.get(plan, _DIFFERENT))
         shares = None
         if plan is Plan.BY_DIVISORS and self._calls.sequel is Sequel.SUM:
             assert self._started is not None and self._torch_group is not None
@@ -247,3 +264,7 @@ class DivisionGuard:
         if self._weigh:
             return self._weigh(*started or self._read_form(result))
         return started[0] if started else result
+
+
+def _decode(messages: Iterable[Bytes]) -> PartLosses:
+    return PartLosses(list(map(LossSummary.decode, messages)))

@@ -12,8 +12,8 @@ from torch.utils.flop_counter import FlopCounterMode
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.model.global_batch.terms.form import read_form
 from nnlo.model.global_batch.terms.nonlinear import read_witness
+from nnlo.model.global_batch.terms.reading import read_form
 from nnlo.model.global_batch.terms.shares import list_numbers
 from tests.support.loss_terms import (
     ALONE,

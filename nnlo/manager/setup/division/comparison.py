@@ -16,7 +16,8 @@ from torch import Tensor
 
 from nnlo.manager.setup.division.replay import GatheredTensor
 from nnlo.model.global_batch.terms.form import FormKeys
-from nnlo.model.global_batch.terms.shares import LossSummary
+from nnlo.model.global_batch.terms.rows import Suspicion
+from nnlo.model.global_batch.terms.shares import LossSummary, PartLosses
 
 _MOST_ELEMENTS = 1024
 _MOST_BUFFER_ELEMENTS = 1 << 14
@@ -140,6 +141,11 @@ class Deviations:
         """Whether the loss of the batch is much nearer to the sum of the parts' losses than to their mean."""
         total = sum(part.loss for part in self._parts)
         return _FACTOR * abs(total - self.whole.loss) < abs(self._average_losses() - self.whole.loss)
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether the parts divide by a count that only happens to be 1, so that their losses may look like sums."""
+        return PartLosses([part.terms.summary for part in self._parts if part.terms]).is_in_doubt(Suspicion.COUNT)
 
     def list_summed_numbers(self) -> list[str]:
         """Return the step's numbers that are the sum of the parts' numbers, and evidently not their mean."""

@@ -1,7 +1,8 @@
 """Repeats the comparison of a batch with its parts during the training, for `roles/compute/division_guard.py`.
 
 A program may begin to relate its samples late, as when a term warms up or `collate_fn` begins to mix. So a worker tries
-its present part, with the model and the user's variables as they are now. That leaves no trace.
+its present part, with the model and the user's variables as they are now. That leaves no trace, and copies only
+the weights that the step writes to.
 """
 
 from __future__ import annotations
@@ -10,18 +11,23 @@ from dataclasses import replace
 
 from nnlo.adapter import adapter_of
 from nnlo.data.loader import Batch
+from nnlo.logs import warn_once
 from nnlo.manager.setup.division.samples import TrialSamples
 from nnlo.manager.setup.division.trial import Relation, follow_changes, try_parts
-from nnlo.manager.setup.loss_rule import describe_late_fault, keeps_parts, list_changing
+from nnlo.manager.setup.loss_rule import describe_late_fault, has_own_layers, is_vouched_for, keeps_parts, list_changing
 from nnlo.manager.setup.probe import StepFacts
 from nnlo.model.global_batch.terms.form import FormKeys
 from nnlo.model.inspect.state import SavedState
-from nnlo.model.inspect.walker import is_users
 from nnlo.observer import Observer
 from nnlo.roles.context import LateTrial, RankContext
 from nnlo.roles.plan import StepKind
 from nnlo.runtime.rng import RNG_LOCK
 from nnlo.training.plan.job_plan import JobPlan
+
+_NO_MEMORY = (
+    "nnlo lacks the memory to compare a batch with its parts again, so it would miss a step that begins to relate the "
+    "samples: lower the batch size, or give --no-gather-loss (gather_loss=False) if the loss stays a mean"
+)
 
 
 def plan_late_trial(job: JobPlan, context: RankContext, facts: StepFacts) -> LateTrial | None:
@@ -40,8 +46,7 @@ def plan_late_trial(job: JobPlan, context: RankContext, facts: StepFacts) -> Lat
     if job.data.makes_batches:  # whose loader would have to keep each whole batch
         return None
     trial = _LateTrial(job, context, facts)
-    has_own_layers = any(is_users(type(layer).__module__) for layer in context.module.modules())
-    return trial if has_own_layers or job.loss_rule.reads_form or trial.collates_parts else None
+    return trial if has_own_layers(context.module) or job.loss_rule.reads_form or trial.collates_parts else None
 
 
 class _LateTrial:
@@ -60,11 +65,15 @@ class _LateTrial:
         job = self._job
         if form and form.is_hidden:  # the trial runs compiled code eagerly, and must not count on its divisors
             job = job.with_step(reads_divisor=False).add(loss_rule=replace(job.loss_rule, may_weigh_terms=False))
-        with RNG_LOCK, SavedState(self._module) as state:  # the lock keeps a stream's thread out of the user's code
+        # The lock keeps a stream's thread out of the user's code.
+        with RNG_LOCK, SavedState(self._module, is_sparing=True) as state:
             samples = TrialSamples(self._job, self._data, self._module, self._data.locator.worker, part, epoch)
             verdict = try_parts(job, state, samples, self._facts, self._buffers)
         follow_changes(self._module, verdict)
-        if verdict.is_fault or (verdict.relation is Relation.SUM and not job.loss_rule.adds_parts):
+        if verdict.lacks_memory:  # a whole batch would need still more
+            warn_once(_NO_MEMORY)
+        is_unvouched = verdict.has_failed and not (verdict.lacks_memory or is_vouched_for(job, self._facts))
+        if verdict.is_fault or is_unvouched or (verdict.relation is Relation.SUM and not job.loss_rule.adds_parts):
             return describe_late_fault(job, self._facts, verdict)
         self.signatures.update(signature for _, signature in verdict.forms)
         if form is None:

@@ -2,7 +2,7 @@
 
 Each pass starts from the saved state, in training mode, and without torch's noise. Three things could
 hide a difference in a batch, and are changed: weights that are all zero get small values, the loss is scaled up, so
-that any clipping of gradients takes effect, and a term of the loss with a small factor gets the weight 1.
+that any clipping of gradients takes effect, and a term of the loss with a small factor but 0 gets the weight 1.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import pickle
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
@@ -21,6 +21,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
+from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 from torch.overrides import TorchFunctionMode
 
@@ -29,10 +30,13 @@ from nnlo.manager.setup.division.comparison import Deviations, Outcome, TermFact
 from nnlo.manager.setup.division.replay import PartGroup, Recording, UntestableError, WholeGroup
 from nnlo.model.batch_step import StepResult
 from nnlo.model.global_batch.backflow import stop_nan
+from nnlo.model.global_batch.divisors import HIDDEN, IN_DOUBT
 from nnlo.model.global_batch.gathered_loss import LossRule, get_loss_inputs, replace_loss_inputs
 from nnlo.model.global_batch.step_group import GatherContext
-from nnlo.model.global_batch.terms.form import Term, read_form
+from nnlo.model.global_batch.terms.form import Term
 from nnlo.model.global_batch.terms.nonlinear import read_witness
+from nnlo.model.global_batch.terms.reading import read_form
+from nnlo.model.global_batch.terms.rows import Suspicion
 from nnlo.model.global_batch.terms.shares import PartLosses, Plan, Summariser
 from nnlo.model.global_batch.terms.weighing import summarise_result, weigh_result
 from nnlo.model.inspect.generators import advance
@@ -64,8 +68,11 @@ _LEAST_SHIFT = 1e-4
 _SMALL_FACTOR = 0.1
 
 
-class NonlinearError(Exception):
-    """The loss has a nonlinear operation on a reduction over samples, whether or not that shows in its gradient."""
+class NoMeanError(Exception):
+    """The form of the loss shows that its parts cannot be weighted, whether or not that shows in this gradient.
+
+    Its text is the reason and the cure, unless the loss has a nonlinear operation on a reduction over samples.
+    """
 
 
 @dataclass(frozen=True)
@@ -131,7 +138,11 @@ class Passes:
         comparison = PartLosses([outcome.terms.summary for outcome in outcomes if outcome.terms])
         plan = comparison.choose_plan()
         if plan is Plan.NONLINEAR:
-            raise NonlinearError
+            raise NoMeanError
+        if plan is Plan.HIDDEN and self.rule.weighs_terms:
+            raise NoMeanError(HIDDEN)
+        if not (self.rule.weighs_terms or self.rule.adds_parts) and comparison.is_in_doubt(Suspicion.COUNT):
+            raise NoMeanError(IN_DOUBT)
         if self.rule.weighs_terms and plan in (Plan.BY_SAMPLES, Plan.BY_DIVISORS):
             outcomes = self._run_parts(whole, parts, total or sum(part.samples for part in parts), comparison)
         elif total and not math.isclose(total, whole.outcome.weight, rel_tol=1e-5):  # as after a gather
@@ -186,12 +197,17 @@ class _Pass:
         passes = self.passes
         module = passes.module
         variables = get_step_state(module)
-        with passes.state.undoing(locks_arrays=True), in_mode(module, training=True), differentiable_rnns(module):
+        with (
+            passes.state.shifting(passes.shift) as shifted,
+            passes.state.undoing(locks_arrays=True),
+            in_mode(module, training=True),
+            differentiable_rnns(module),
+        ):
             variables.forget_rows()
             for generator in passes.generators if passes.draws_anew else ():
                 advance(generator)
             switch_off_scripted_dropout(module)
-            change_weights(module, passes.shift)
+            change_weights(module, passes.shift, shifted)
             before = self._read_buffers()
             with isolated_rng(int(passes.draws_anew)):
                 torch_generators = fingerprint_torch_rng()
@@ -259,12 +275,13 @@ class _Pass:
         form = read_form(result.loss, self.batch.samples, self.passes.rule.calls_gather or self.passes.syncs_norms)
         keys = form.keys
         own = summarise_result(result, form, Summariser(), read_witness(form))
-        self.terms = TermFacts(own, keys, [float(term.path.factor) for term in form.terms])
+        self.terms = TermFacts(own, keys, [term.path.factor for term in form.terms])
         whole = self.whole or self.terms
-        if not whole.summary.repeats and len(whole.factors) == len(form.terms):
+        is_listed = whole.summary.repeats or whole.summary.has_pieces > 1  # so that the terms need not correspond
+        if not is_listed and len(whole.factors) == len(form.terms):
             for term, factor, in_whole in zip(form.terms, self.terms.factors, whole.factors, strict=True):
-                if abs(in_whole) < _SMALL_FACTOR:
-                    self._add_weight(term, factor / in_whole if in_whole else 1.0)
+                if 0 < abs(in_whole) < _SMALL_FACTOR:
+                    self._add_weight(term, factor / in_whole)
         if self.comparison is None:
             return result
         is_by_divisors = self.comparison.choose_plan() is Plan.BY_DIVISORS
@@ -279,7 +296,7 @@ class _Pass:
             return tuple(None if gradient is None else gradient + further for gradient in gradients)
 
         for piece in term.pieces:
-            if divisor := float(piece.path.divisor):
+            if divisor := piece.path.divisor:
                 piece.node.register_prehook(partial(add, divisor))
 
     def _weigh(self, step: GradientStep, total_weight: float, loss: Tensor) -> Tensor:
@@ -295,11 +312,24 @@ class _Pass:
         # In 16 bits, each sample gets the gradient that it has in the whole batch, so that both underflow alike.
         seed = self.group.seed = self.share if self._noiseless.has_16_bits else _LOSS_SCALE
         module.zero_grad()
-        if loss.requires_grad:
+        if not loss.requires_grad:
+            return
+        trained = {name: one for name, one in module.named_parameters() if one.requires_grad and not is_lazy(one)}
+        accumulators = {name: get_gradient_edge(parameter).node for name, parameter in trained.items()}
+        with ExitStack() as hooks:
+            for name, node in accumulators.items():
+                hooks.enter_context(node.register_hook(partial(self._take_gradient, name, trained[name], seed)))
             # Given a tensor instead of an edge, torch would leave `WithoutNoise`, which recomputed layers need.
             # Given the seed as a gradient, it would import sympy, which takes a third of a second.
             torch.autograd.backward([get_gradient_edge(loss * seed)])
-        self._note_gradients("", module.parameters(), seed)
+        taken = self.gradients
+        self.gradients = {f"'{name}'": taken[name] for name in trained if name in taken}  # in the model's order
+
+    def _take_gradient(self, name: str, parameter: Tensor, seed: float, *_: object) -> None:
+        """Keep a few elements of a gradient, and free it at once. A reentrant checkpoint may add to it again."""
+        if parameter.grad is not None:
+            self.gradients[name] = sample_elements(parameter.grad) / seed + self.gradients.get(name, 0)
+            parameter.grad = None
 
     def _run_manual_step(self, trial: TrialStep, module: nn.Module, batch: Any, optimizers: Any) -> Any:
         """Run a step with optimizers of its own, and note their gradients wherever training would average them."""
@@ -309,7 +339,7 @@ class _Pass:
 
         def note(optimizer: Optimizer) -> None:
             parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-            self._note_gradients(f" in step {next(turns)}", parameters, 1.0)
+            self._note_gradients(f" in step {next(turns)}", parameters)
 
         def average(index: int) -> None:
             note(listed[index])
@@ -327,11 +357,11 @@ class _Pass:
         with averaging_by(average, optimizers), _ScaledBackward(self._noiseless):
             return trial.function(module, batch, optimizers)
 
-    def _note_gradients(self, suffix: str, parameters: Iterable[Tensor], seed: float) -> None:
+    def _note_gradients(self, suffix: str, parameters: Iterable[Tensor]) -> None:
         names: dict[Tensor, str] = {parameter: name for name, parameter in self.passes.module.named_parameters()}
         for parameter in parameters:
             if parameter.grad is not None and parameter in names:
-                self.gradients[f"'{names[parameter]}'{suffix}"] = sample_elements(parameter.grad) / seed
+                self.gradients[f"'{names[parameter]}'{suffix}"] = sample_elements(parameter.grad)
 
     def _read_buffers(self) -> dict[str, Tensor]:
         tensors = named_tensors(self.passes.module) if self.passes.buffers else {}

@@ -47,10 +47,10 @@ def without_tf32() -> Iterator[None]:
 
 
 def _change(restore: ExitStack, read: Callable[[], Any], write: Callable[[Any], None], value: object) -> None:
-    with suppress(RuntimeError):  # the script has used only the newer settings
+    with suppress(RuntimeError):  # the script has used only the newer settings, or has frozen torch's flags
         if (before := read()) != value:
-            restore.callback(write, before)
             write(value)
+            restore.callback(write, before)
 
 
 def _set_precision(operator: Any, precision: str) -> None:

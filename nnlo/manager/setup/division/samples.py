@@ -7,7 +7,7 @@ a global batch. Each worker takes other samples, as far as the data allow it, an
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 from itertools import pairwise
@@ -30,6 +30,8 @@ from nnlo.data.datasets.wrappers import DatasetData, IterableData
 from nnlo.data.loader import Batch, join_sides, make_batch, take_samples
 from nnlo.data.plan import FileSource, TrainingDataPlan
 from nnlo.io_errors import suppress_unless_io_error
+from nnlo.manager.data_probe import has_sample_rows, repeat_rows
+from nnlo.manager.setup.division.rare_rows import LEAST_BATCHES, MOST_SAMPLES, search_rare_rows
 from nnlo.manager.setup.division.replay import UntestableError
 from nnlo.manager.setup.probe import repeat_samples
 from nnlo.runtime.rng import isolated_rng
@@ -62,10 +64,11 @@ class TrialSamples:
     """The samples on which a `worker` makes its trial.
 
     During the training, they are the worker's present `part` in an `epoch`, unless the user's code has to collate them.
-    With `needs_most`, the loss is known to fail on a worker's part.
+    With `needs_most`, the loss is known to fail on a worker's part. Only if it `looks_on` does `read_rare` search.
 
     Attributes:
         most: The most samples that a pass may get: those of a global batch, or of a micro-batch.
+        least: The fewest that a trial can take.
     """
 
     def __init__(
@@ -77,6 +80,7 @@ class TrialSamples:
         part: Batch | None = None,
         epoch: int = 0,
         needs_most: bool = False,
+        looks_on: bool = False,
     ) -> None:
         assert data.sample is not None
         self._job = job
@@ -93,9 +97,11 @@ class TrialSamples:
         cutter = job.loss.step.micro_batching
         most = cutter.most if cutter else DEFAULT_MICRO_BATCH if job.data.is_full_batch else full
         # A gather is tried on two parts with rows, of which `squeeze()` would leave none for a single sample.
-        self._least = 2 * LEAST_PART if job.loss_rule.gathers else 1
-        self.most = min(full, max(most, self._least))
+        least = 2 * LEAST_PART if job.loss_rule.gathers else 1
+        self.most = min(full, max(most, least))
+        self.least = max(2, least)
         self._needs_most = needs_most
+        self._looks_on = looks_on
         shares = job.config.ranks.first_shares(job.topology.workers) if job.splits_batches else (1,) * job.batch_parts
         parts = [rows.stop - rows.start for rows in cut_global_batch(full, shares, full, None)]
         self._least_part: int = min(filter(None, parts))
@@ -109,7 +115,7 @@ class TrialSamples:
         first = self._sample.to_batch(self._dtype)
         elements = max(1, sum(map(_count_elements, list_arrays([first.x, first.y]))) / first.samples)
         is_small = self.most * elements * sum(map(nn.Parameter.numel, self._module.parameters())) <= _SMALL_WORK
-        sizes = [self.most] * (is_small or self._needs_most) + [min(self.most, max(size, 2, self._least))]
+        sizes = [self.most] * (is_small or self._needs_most) + [min(self.most, max(size, self.least))]
         return [size for size in dict.fromkeys(sizes) if size > 1]
 
     def is_too_few(self, part: Batch) -> bool:
@@ -135,6 +141,44 @@ class TrialSamples:
         if self.collates_parts and not self.can_cut(whole):
             cut = _find_telling_cut(whole, read, cut, size)
         return whole, lambda: [read(slice(0, cut)), read(slice(cut, size))]
+
+    def read_rare(self, first: Batch, size: int) -> tuple[Batch, Callable[[], list[Batch]]] | None:
+        """As `read`, which has given `first`, but only one part has samples with a rare label, mask or weight.
+
+        All samples are of one batch that training could make. None if `first` varies enough, or no batch does.
+        """
+        if not self._looks_on or first.samples != size:
+            return None
+        turns = range(1, self._count_batches(size))
+        cut = self._choose_cut(size)
+        found = search_rare_rows(first, (self._read_whole(size, turn) for turn in turns), cut)
+        if found is None or len(found[1]) != size:
+            return None
+        turn, order = found
+        if self.has_own_collation:
+            chosen = self._choose_keys(size, turn)
+            keys = [chosen[row] for row in order]
+            whole = self._collate(keys)
+        elif has_sample_rows(whole := self._read_whole(size, turn)):
+            whole = repeat_rows(whole, order)
+        else:
+            return None
+        if self.collates_parts:
+            read: _Reader = partial(self._collate, keys)
+        else:
+            read = partial(take_samples, whole, layout=self._make_layout())
+        return whole, lambda: [read(slice(0, cut)), read(slice(cut, size))]
+
+    def _count_batches(self, size: int) -> int:
+        """Return the number of batches to search. A stream, or a file that is loaded whole, has only its first."""
+        data = self._job.data
+        most = max(LEAST_BATCHES, math.ceil(MOST_SAMPLES / size))
+        if isinstance(data, DatasetData):
+            return min(most, len(self._batches) if data.sampler else 1 + math.ceil(len(data.dataset) / size))
+        source = self._source
+        if self.has_own_collation or not source or source.data.whole_files:
+            return 1
+        return min(most, 4 * math.ceil(source.index.samples / size))  # runs of rows are drawn, and may repeat
 
     def cut_for_gather(self, batch: Batch) -> list[Batch]:
         """Return two slices of a collated batch if a gathered loss gets its micro-batches that way; else nothing."""
@@ -211,17 +255,26 @@ class TrialSamples:
         cuts = [cut for cut in range(least, size - least + 1) if math.gcd(cut, size) == 1] or [least]
         return cuts[self._worker % len(cuts)]
 
-    def _choose_keys(self, size: int) -> Any:
+    @cached_property
+    def _batches(self) -> Sequence[Any]:
+        """The keys of each batch, if a batch sampler makes them."""
+        assert isinstance(self._job.data, DatasetData) and self._job.data.sampler
+        return self._job.data.sampler.batches(self._epoch)
+
+    def _choose_keys(self, size: int, turn: int = 0) -> Any:
         data = self._job.data
         if not isinstance(data, DatasetData):
             keys = np.roll(np.arange(len(self._first_samples)), -self._worker * size)[:size]
             # A stream gives only one batch. With its long samples first, the parts are padded differently.
             return sorted(keys, key=lambda key: -_count_elements(self._first_samples[key]))
         if data.sampler:
-            batches = data.sampler.batches(self._epoch)
-            return batches[self._worker % len(batches)][:size]
+            step = max(1, len(self._batches) * size // MOST_SAMPLES)  # the batches may be sorted
+            return self._batches[(self._worker + turn * step) % len(self._batches)][:size]
         count = len(data.dataset)
-        return np.random.default_rng(self._worker).choice(count, min(size, count), replace=False)
+        choose = partial(np.random.default_rng(self._worker).choice, count, replace=False)
+        if turn:
+            return np.roll(choose(min(count, size * self._count_batches(size))), -size * (turn - 1))[:size]
+        return choose(min(size, count))
 
     def _collate(self, keys: Any, rows: slice | None = None, turn: int = 0) -> Batch:
         """Read a batch, or these rows of it, by the user's code. A sample gets the same random numbers in any part."""
@@ -242,28 +295,28 @@ class TrialSamples:
         x, y = split_batch(collations.batches[0]) if is_dataset else next(check_batches(data, collations.batches))
         return make_batch(data, x, y, self._dtype, kept.stop - kept.start)
 
-    def _read_whole(self, size: int) -> Batch:
+    def _read_whole(self, size: int, turn: int = 0) -> Batch:
         data = self._job.data
         if (part := self._part) and size <= part.samples:
             return take_samples(part, slice(size), self._make_layout()) if size < part.samples else part
         if self.has_own_collation:
-            return self._collate(self._choose_keys(size))
+            return self._collate(self._choose_keys(size, turn))
         if isinstance(data, DatasetData):
-            keys = self._choose_keys(size)
+            keys = self._choose_keys(size, turn)
             return make_batch(data, *split_batch(data.read_batch(keys, self._worker)), self._dtype, len(keys))
         if (source := self._source) and not source.data.whole_files:
             with isolated_rng(0):
-                x, y = self._draw_rows(source, min(size, source.index.samples))
+                x, y = self._draw_rows(source, min(size, source.index.samples), turn)
             return replace(self._sample, x=x, y=y).to_batch(self._dtype)
         # The samples at hand have to do, since a whole file is slow to load, and a stream may change if it is read.
         batch = (repeat_samples(self._first_batch, self._module, size) or self._first_batch).to_batch(self._dtype)
         is_too_long = batch.samples > size and self.can_cut(batch)
         return take_samples(batch, slice(size), self._make_layout()) if is_too_long else batch
 
-    def _draw_rows(self, source: FileSource, size: int) -> tuple[Arrays, Arrays]:
+    def _draw_rows(self, source: FileSource, size: int, turn: int) -> tuple[Arrays, Arrays]:
         """Read rows that training could put into one batch. The first rows of a sorted file may all be alike."""
         index = source.index
-        random = np.random.default_rng([self._worker, self._epoch])
+        random = np.random.default_rng([self._worker + TRYING_WORKERS * turn, self._epoch])
         if self._job.config.keeps_order:
             start = size * int(random.integers(index.samples // size))
             return index.read(source.data, start, start + size)

@@ -23,9 +23,9 @@ from torch import nn
 
 from nnlo.data.loader import Batch
 from nnlo.errors import describe_error
-from nnlo.io_errors import raise_if_io_error
+from nnlo.io_errors import raise_if_io_error, suppress_unless_io_error
 from nnlo.manager.setup.division.comparison import Deviations, Quantity
-from nnlo.manager.setup.division.passes import NonlinearError, Passes, WholePass
+from nnlo.manager.setup.division.passes import NoMeanError, Passes, WholePass
 from nnlo.manager.setup.division.precision import without_amp, without_tf32
 from nnlo.manager.setup.division.replay import ListsError, UnequalRowsError, UntestableError
 from nnlo.manager.setup.division.samples import TrialSamples
@@ -38,6 +38,7 @@ from nnlo.model.inspect.variables import Marks, Trait
 from nnlo.model.labels import format_shapes
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.sync_norm.layers import list_norms
+from nnlo.runtime.out_of_memory import lacks_memory
 from nnlo.runtime.rng import fingerprint_rng, isolated_rng
 from nnlo.tensors.gather.joining import Joining
 from nnlo.training.plan.job_plan import JobPlan
@@ -79,6 +80,8 @@ class PartsVerdict(NamedTuple):
         draws_globally: Likewise, whether it has drawn from the global generator of NumPy or Python.
         obstacle: Why the loss cannot be computed from the joined outputs and labels of the parts, if it was to be.
         has_joined: Whether these have reached the loss, so that the lack of an obstacle means something.
+        has_failed: Whether the trial cannot tell because it has ended with an error.
+        lacks_memory: Whether that was for lack of memory, with any number of samples.
     """
 
     relation: Relation = Relation.UNKNOWN
@@ -92,6 +95,8 @@ class PartsVerdict(NamedTuple):
     draws_globally: bool = False
     obstacle: str = ""
     has_joined: bool = False
+    has_failed: bool = False
+    lacks_memory: bool = False
 
     @property
     def needs_whole_collation(self) -> bool:
@@ -153,6 +158,9 @@ def try_parts(
             verdict = _try_size(passes, samples, size)
             if verdict.relation is not Relation.UNKNOWN:
                 break
+        while verdict.lacks_memory and size > samples.least:
+            size = max(samples.least, size // 2)
+            verdict = _try_size(passes, samples, size, may_grow=False)
         return verdict._replace(variables=sorted(changed.items()), draws_globally=any(draws))
 
 
@@ -163,33 +171,50 @@ def follow_changes(module: nn.Module, verdict: PartsVerdict) -> None:
     variables.draws_globally |= verdict.draws_globally
 
 
-def _try_size(passes: Passes, samples: TrialSamples, size: int) -> PartsVerdict:
+def _try_size(passes: Passes, samples: TrialSamples, size: int, may_grow: bool = True) -> PartsVerdict:
     parts: list[Batch] = []
     batch = None
+    may_grow = may_grow and size < samples.most
     try:
         batch, read_parts = samples.read(size)
-        verdict = _read_and_judge(passes, batch, read_parts, parts)
+        rare = _judge_rare_rows(passes, samples, batch, size, parts)
+        verdict = rare or _read_and_judge(passes, batch, read_parts, parts)
         if verdict.is_exact and not verdict.obstacle and (slices := samples.cut_for_gather(batch)):
             sliced = _read_and_judge(passes, batch, slices.copy, [])
             verdict = verdict._replace(obstacle=sliced.obstacle or (OTHER_LOSS if sliced.is_no_mean else ""))
         if samples.collates_parts and (verdict.relation is not Relation.MEAN or verdict.has_unequal_rows):
             verdict = verdict._replace(may_be_collation=samples.can_cut(batch))
             if samples.has_random_collation(size):
-                relation = Relation.RANDOM_COLLATION if verdict.may_be_collation else Relation.UNKNOWN
                 obstacle = "" if verdict.has_joined else verdict.obstacle  # the parts may have other items by chance
-                return verdict._replace(relation=relation, detail="collate_fn draws random numbers", obstacle=obstacle)
+                return verdict._replace(relation=Relation.RANDOM_COLLATION, obstacle=obstacle)
         if samples.collates_parts and not verdict.is_fault:
             verdict = verdict._replace(chooses_samples=samples.chooses_samples(batch, size))
     except Exception as error:
         raise_if_io_error("--train-data", error)
-        if batch is None and size < samples.most and samples.has_own_collation:  # collate_fn may need a full batch
+        is_full = lacks_memory(error)
+        if batch is None and may_grow and samples.has_own_collation and not is_full:  # collate_fn may need a full batch
             return _try_size(passes, samples, samples.most)
-        return PartsVerdict(detail=describe_error(error))
+        has_failed = not isinstance(error, UntestableError)
+        return PartsVerdict(detail=describe_error(error), has_failed=has_failed, lacks_memory=is_full)
     # The parts of the trial may be smaller than any of the training, and the program may need more samples.
     has_few = any(map(samples.is_too_few, parts))
-    if size < samples.most and (verdict.relation is Relation.FAILURE or (verdict.is_fault and has_few)):
-        return _try_size(passes, samples, samples.most)
+    if may_grow and (verdict.relation is Relation.FAILURE or (verdict.is_fault and has_few)):
+        larger = _try_size(passes, samples, samples.most)
+        return verdict if larger.lacks_memory else larger
     return verdict
+
+
+def _judge_rare_rows(
+    passes: Passes, samples: TrialSamples, batch: Batch, size: int, parts: list[Batch]
+) -> PartsVerdict | None:
+    """Return the verdict on a batch with rare labels, if `batch` lacks them; None if there is none that can tell."""
+    with suppress_unless_io_error("--train-data"):  # the step may not take rows in another order
+        if rare := samples.read_rare(batch, size):
+            verdict = _read_and_judge(passes, *rare, parts)
+            if verdict.relation is not Relation.UNKNOWN:
+                return verdict
+    parts.clear()
+    return None
 
 
 def _read_and_judge(
@@ -221,8 +246,8 @@ def _judge(passes: Passes, batch: Batch, parts: list[Batch]) -> PartsVerdict:
     whole = _run_whole(passes, batch)
     try:
         comparison = _compare(passes, whole, parts)
-    except NonlinearError:
-        return PartsVerdict(Relation.LOSS, has_joined=True)
+    except NoMeanError as error:
+        return PartsVerdict(Relation.LOSS, str(error), has_joined=True)
     except UnequalRowsError as error:
         if passes.rule.calls_gather or passes.rule.is_required:
             raise _PartError(str(error)) from error
@@ -231,7 +256,7 @@ def _judge(passes: Passes, batch: Batch, parts: list[Batch]) -> PartsVerdict:
         return verdict._replace(has_unequal_rows=True, has_joined=True)
     summed = comparison.list_summed_numbers()
     can_add = not (passes.rule.adds_parts or isinstance(passes.loss.step.training, TrialStep))
-    if can_add and comparison.may_be_sum:
+    if can_add and comparison.may_be_sum and not comparison.is_in_doubt:
         adding = replace(passes, rule=replace(passes.rule, adds_parts=True))
         if not _find_fault(adding, batch, parts, _compare(adding, whole, parts)):
             return PartsVerdict(Relation.SUM, summed_numbers=summed)
@@ -251,7 +276,7 @@ def _run_whole(passes: Passes, batch: Batch) -> WholePass:
     except UntestableError:
         raise
     except Exception as error:
-        if isinstance(error, torch.OutOfMemoryError) or not passes.syncs_norms:
+        if lacks_memory(error) or not passes.syncs_norms:
             raise
         fault = f"with synchronised BatchNorm, {describe_error(error)}"
     replace(passes, syncs_norms=False).run_whole(batch)
@@ -261,9 +286,11 @@ def _run_whole(passes: Passes, batch: Batch) -> WholePass:
 def _compare(passes: Passes, whole: WholePass, parts: list[Batch]) -> Deviations:
     try:
         return passes.run_parts(whole, parts)
-    except NonlinearError:
+    except NoMeanError:
         raise
     except Exception as error:
+        if lacks_memory(error):
+            raise
         recording = whole.recording
         if passes.rule.gathers and recording.calls == len(recording.gathers):  # the last gather is that for the loss
             if isinstance(error, ListsError) and _join_lists(passes, whole, parts):
@@ -296,7 +323,7 @@ def _raise_if_obstacle(error: Exception, whole: WholePass) -> None:
     if has_no_rows or (isinstance(error, UntestableError) and not is_filled):
         obstacle = f"the tensors of a batch cannot be joined by rows: {format_shapes([one.rows for one in tensors])}"
         raise _PartError(obstacle, Relation.UNKNOWN, obstacle=obstacle, has_joined=whole.recording.joining is not None)
-    if not isinstance(error, (UntestableError, UnequalRowsError, torch.OutOfMemoryError)):
+    if not isinstance(error, (UntestableError, UnequalRowsError)):
         obstacle = f"it fails on joined rows ({describe_error(error)})"
         raise _PartError(obstacle, obstacle=obstacle)
 

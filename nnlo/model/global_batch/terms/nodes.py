@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.model.global_batch.backflow import is_gather, walk_graph
-from nnlo.torch_compat import list_arguments, read_output_shape, saved_argument, saved_integer
+from nnlo.torch_compat import is_checkpointed, list_arguments, read_output_shape, saved_argument, saved_integer
 
 aten = torch.ops.aten
 
@@ -93,20 +93,28 @@ def may_be_of_weights(node: Any) -> bool:
     return True
 
 
-def _list_last_nodes(node: Any) -> Iterator[Any]:
+def list_last_nodes(node: Any) -> Iterator[Any]:
     """The few nodes that lie between the model's outputs and `node`."""
     return islice(walk_graph([node], lambda earlier: earlier.name() in LAYERS), _MOST_DEPTH)
 
 
+def name_constant(node: Any) -> str:
+    """The name under which a product or a quotient keeps its operand without a gradient."""
+    if node.next_functions[0][0] is None:
+        return "self"
+    return "tensor" if node.name() == DOT_PRODUCT else "other"
+
+
+def read_index_mask(node: Any) -> Tensor | None:
+    """The mask in `x[mask]`, if the node is such a selection."""
+    indices = saved_argument(node, "indices") if node.name() == "IndexBackward0" else None
+    return next((index for index in indices or () if index is not None and index.dtype is torch.bool), None)
+
+
 def has_masked_rows(node: Any) -> bool:
     """Whether a value is evidently computed from a selection, as `x[mask]` is."""
-
-    def selects(earlier: Any) -> bool:
-        indices = saved_argument(earlier, "indices") if earlier.name() == "IndexBackward0" else ()
-        is_masked = any(index is not None and index.dtype is torch.bool for index in indices)
-        return is_masked or earlier.name() == "MaskedSelectBackward0"
-
-    return any(map(selects, _list_last_nodes(node)))
+    last = list_last_nodes(node)
+    return any(one.name() == "MaskedSelectBackward0" or read_index_mask(one) is not None for one in last)
 
 
 def is_of_one_sample(node: Any, samples: int) -> bool:
@@ -115,13 +123,13 @@ def is_of_one_sample(node: Any, samples: int) -> bool:
         earlier.name() in _PICKS
         and saved_integer(earlier, "dim") == 0
         and read_output_shape(*list_operands(earlier)[0])[0] == samples
-        for earlier in _list_last_nodes(node)
+        for earlier in list_last_nodes(node)
     )
 
 
 def is_of_all_samples(node: Any, samples: int) -> bool:
     """Whether a value is evidently computed from a row for each sample, as the loss of one of several heads is."""
-    last = list(_list_last_nodes(node))
+    last = list(list_last_nodes(node))
     takes_rows = any(
         earlier.name() in _ROW_TAKERS
         and read_output_shape(earlier, 0)[:1] != read_output_shape(*list_operands(earlier)[0])[:1]
@@ -213,6 +221,8 @@ def _recompute(node: Any, depth: int) -> Tensor:
     fills = name in _FILLINGS
     arguments = {}
     for key, is_integer in list_arguments(operator):
+        if is_checkpointed(node, key):
+            raise _NotKept
         value = (saved_integer if is_integer else saved_argument)(node, key)
         if key in ("self", "other", "mat2"):  # which can have a gradient, and come in the order of the operands
             operand = next(operands, None)

@@ -1,6 +1,6 @@
 """Finds a nonlinear operation on a reduction over samples, such as the root in RMSE or the quotient in Dice.
 
-The parts of a batch cannot give the gradient of such a loss, whatever its factor is at the moment. Its graph may look
+The parts of a batch cannot give the gradient of such a loss, unless its factor is 0. Its graph may look
 like that of a term of the parameters alone, though. Such a term has the same value in all parts, so each part tells the
 others a witness: a number that depends on what the operation was given.
 """
@@ -17,23 +17,23 @@ from torch import Tensor
 from nnlo.model.global_batch.terms import nodes
 from nnlo.model.global_batch.terms.form import Form
 from nnlo.model.global_batch.terms.nodes import list_operands, reads_samples
-from nnlo.torch_compat import read_output_shape, saved_argument
+from nnlo.torch_compat import is_checkpointed, read_output_shape, saved_argument
 
 #: The search covers what lies between a loss and the model's outputs, not the model.
 _MOST_NODES = 200
 _MOST_ELEMENTS = 1 << 20
+_KEPT = ("self", "result")
 
 
 def read_witness(form: Form) -> float:
     """Return the witness of the loss's nonlinear operations, for which this waits for the device; NaN without any."""
-    values = [
-        value
-        for term in form.pieces
-        for end in term.ends
-        for operation, reduction in _find_operations(end, form.samples)
-        for value in (nodes.recompute(reduction), *(saved_argument(operation, name) for name in ("self", "result")))
-        if isinstance(value, Tensor)
-    ]
+    ends = (end for term in form.pieces if not term.is_off for end in term.ends)
+    values: list[Any] = []
+    for operation, reduction in (pair for end in ends for pair in _find_operations(end, form.samples)):
+        values += [nodes.recompute(reduction), *(saved_argument(operation, name) for name in _KEPT)]
+        if any(is_checkpointed(operation, name) for name in _KEPT):
+            values.append(form.value)
+    values = [value for value in values if isinstance(value, Tensor)]
     norms = [float(torch.linalg.vector_norm(value.detach().cpu().to(torch.complex128))) for value in values]
     return sum(filter(math.isfinite, norms)) if norms else math.nan
 

@@ -1,32 +1,33 @@
 """Compares the forms of the losses of a batch's parts, and finds the share of each part in each term.
 
-Each part makes a `LossSummary`, a few numbers. All parts draw the same conclusions from all summaries. A divisor
-that lies on a device is missing in its summary: the parts then add up `make_summands` on their devices instead.
+Each part makes a `LossSummary`, a few numbers. All parts draw the same conclusions from all summaries. The divisor
+of a cross entropy on a device is missing there: the parts then add up `make_summands` on their devices instead.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from functools import reduce
-from operator import and_, or_
-from typing import Any, NamedTuple
+from itertools import compress, count
+from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from nnlo.model.global_batch.terms import nodes
-from nnlo.model.global_batch.terms.form import Form, Number, Term
+from nnlo.model.global_batch.terms.form import Form, Number
+from nnlo.model.global_batch.terms.pieces import inspect_pieces
+from nnlo.model.global_batch.terms.rows import CountHistory, Suspicion, inspect_count
 from nnlo.tensors.rows import Bytes
 
 #: Ratios and witnesses that differ by less than this are equal but for rounding.
 _TOLERANCE = 1e-6
 _WITNESS_TOLERANCE = 1e-4
-_NUMBERS = 5
+_NUMBERS = 7
 #: The digest of a part that suits any others, since it adds nothing; and that of one which suits none.
 ANY_DIGEST = -1.0
 UNUSUAL_DIGEST = -2.0
@@ -46,6 +47,9 @@ class LossSummary(NamedTuple):
         columns: A number that is equal in all parts if the divisors of columns grow with the samples; NaN without any.
         needs_samples: Whether it has a term without a divisor that is more than a penalty on parameters may be.
         is_finite: False if the host can see that the loss is not finite, as with a mean over no rows.
+        follows_samples: Whether all its terms would be right if the parts counted by their samples.
+        has_pieces: 1 if that has been so in all steps of its worker, and 2 if it has also seen a piece of a mean.
+        hides: 1 if a checkpoint holds a factor of the loss, and 2 if one holds a divisor.
         numbers: The `list_numbers` of its counted terms, one term after the other; NaN for those on a device.
     """
 
@@ -58,6 +62,9 @@ class LossSummary(NamedTuple):
     columns: float = math.nan
     needs_samples: float = 0.0
     is_finite: float = 1.0
+    follows_samples: float = 1.0
+    has_pieces: float = 0.0
+    hides: float = 0.0
     numbers: Sequence[float] = ()
 
     def encode(self) -> Bytes:
@@ -83,6 +90,18 @@ class LossSummary(NamedTuple):
         return list(map(any, zip(self.numbers[2::_NUMBERS], self.numbers[3::_NUMBERS], strict=True)))
 
     @property
+    def counts(self) -> Sequence[float]:
+        return self.numbers[5::_NUMBERS]
+
+    @property
+    def suspicions(self) -> Sequence[float]:
+        return self.numbers[6::_NUMBERS]
+
+    @property
+    def may_be_in_doubt(self) -> bool:
+        return self.hides > 1 or any(self.suspicions)
+
+    @property
     def needs_device(self) -> bool:
         """Whether some of its numbers are missing."""
         return math.isnan(sum(self.numbers))
@@ -93,12 +112,14 @@ class LossSummary(NamedTuple):
 
     def digest(self) -> float:
         """A number that is equal for parts whose weights give each term its share; see `are_usual`."""
+        if self.hides > 1 or max(self.suspicions, default=0) > Suspicion.IF_UNEQUAL:
+            return UNUSUAL_DIGEST
         if not self.weight:
             return UNUSUAL_DIGEST if any(self.divisors) or self.needs_samples else ANY_DIGEST
         ratios = [divisor / self.weight for divisor in self.divisors]
         ratios += [self.samples / self.weight] if self.needs_samples or self.repeats else []
         columns = [] if math.isnan(self.columns) else [self.columns]
-        values = (*ratios, *self.factors, *columns)
+        values = (*ratios, *self.factors, *columns, *compress(self.counts, self.suspicions))
         return float(hash((self.layout, *(round(value, 12) for value in values))) % 2**52)
 
 
@@ -109,63 +130,59 @@ def are_usual(digests: Iterable[float]) -> bool:
 
 
 class Summariser:
-    """Summarises the losses of a worker. It remembers the forms whose number of terms does not follow the samples."""
+    """Summarises the losses of a worker. It remembers what earlier steps have shown to be no chance."""
 
     def __init__(self) -> None:
-        self._fixed_layouts: set[int] = set()
+        self._fixed_layouts: set[int] = set()  # whose number of terms does not follow the samples
+        self._histories: defaultdict[tuple[int, int], CountHistory] = defaultdict(CountHistory)  # by layout and term
+        self._has_followed_samples = True
+        self._has_seen_piece = False
 
-    def __call__(self, loss: Tensor, form: Form, weight: float, rows: float, witness: float = math.nan) -> LossSummary:
+    def __call__(self, form: Form, weight: float, rows: float, witness: float = math.nan) -> LossSummary:
         if form.is_blank or not form.samples:
             return LossSummary(form.samples, weight, rows, -1)
+        form.read_checkpoint()
         layout = form.layout
         repeats = 0.0 if layout in self._fixed_layouts else _count_repeats(form)
         if not repeats:
             self._fixed_layouts.add(layout)
         columns = [_mix(term.columns) / form.samples for term in form.terms if term.columns is not None]
+        histories = (self._histories[layout, place] for place in count())
+        follows_samples, has_piece = inspect_pieces(form)
+        self._has_followed_samples &= follows_samples
+        self._has_seen_piece |= has_piece
         return LossSummary(
             *(form.samples, weight, rows, layout, repeats, witness, sum(columns) if columns else math.nan),
-            any(term.divisor is None and term.name not in _PENALTIES for term in form.terms),
-            not loss.is_cpu or math.isfinite(loss.item()),
-            [math.nan if isinstance(number, Tensor) else number for number in list_numbers(form)],
+            needs_samples=any(term.divisor is None and term.name not in _PENALTIES for term in form.terms),
+            is_finite=not form.value.is_cpu or math.isfinite(form.value.item()),
+            follows_samples=follows_samples,
+            has_pieces=self._has_followed_samples * (1 + self._has_seen_piece),
+            hides=2 if form.hides_divisor else form.hides_factor,
+            numbers=[math.nan if isinstance(number, Tensor) else number for number in list_numbers(form, histories)],
         )
 
 
 _PENALTIES = nodes.SUMS | nodes.NORMS
 
 
-def list_numbers(form: Form) -> list[Number]:
-    """For each counted term: its divisor, its factor, and three answers.
+def list_numbers(form: Form, histories: Iterator[CountHistory] | None = None) -> list[Number]:
+    """For each counted term: its divisor, its factor, three answers, its count, and the `Suspicion` against that.
 
-    These tell whether it is a sum that is divided by the samples, whether it may be a mean over all samples, and
-    whether it may hide a further mean.
+    The answers tell whether it is a sum that is divided by the samples, whether it may be a mean over all samples, and
+    whether it may hide a further mean. The divisor of a term without rows is 0, whatever `clamp(min=1)` has made of it.
     """
-    numbers = []
+    numbers: list[Number] = []
     for term in form.counted:
-        is_length = type(term.count) is float and term.count == form.samples and not term.counts_rows
+        history = next(histories) if histories else CountHistory()
+        history.note(term, form.samples)
+        is_length = term.count == form.samples and not term.counts_rows
         is_multiple = term.count is None and type(term.divisor) is float and not term.divisor % max(1, form.samples)
         may_span = is_multiple and bool(term.divisor) and not term.counts_rows
-        is_count = all(piece.is_count for piece in term.pieces)
-        numbers += [_count_rows(term, form.samples), term.factor, *map(float, (is_length, may_span, not is_count))]
+        is_count = history.has_varied or all(piece.is_count for piece in term.pieces)
+        has_rows, suspicion = inspect_count(form, term, history)
+        numbers += [term.divisor if has_rows else 0.0, term.factor, *map(float, (is_length, may_span, not is_count))]
+        numbers += [term.any_count or 0.0, float(suspicion)]
     return numbers
-
-
-def _count_rows(term: Term, samples: int) -> Number:
-    """The term's divisor, or 0 if it has no rows although `clamp(min=1)` or an epsilon keeps that divisor above 0."""
-    count, divisor = term.count, term.divisor
-    if divisor is None or count is None or (type(count) is float and count > 1):
-        return divisor
-    has_rows = reduce(or_, (_has_rows(piece, count, samples) for piece in term.pieces)) | (count > 1)
-    return divisor * (has_rows if isinstance(count, Tensor) else bool(has_rows))
-
-
-def _has_rows(term: Term, count: Number, samples: int) -> Any:
-    """Whether a sum has any rows, as a bool or a tensor. Where no mask shows it, its value does."""
-    if term.masks:
-        return reduce(and_, (mask.any() for mask in term.masks))
-    if any(end.name() in nodes.SELECTIONS for end in term.ends) or (samples == 1 and type(count) is float):
-        return 0 not in nodes.list_reduced_axes(term.node)[0] and count >= 1
-    value = nodes.recompute(term.node)
-    return value is None or value.any()
 
 
 def _mix(values: Tensor) -> float:
@@ -180,13 +197,12 @@ def _count_repeats(form: Form) -> float:
         term
         for term in form.pieces
         # The divisor of a bare sum is its own, and a division by 1 says little.
-        if term.path.averagings > (type(term.count) is float and term.count == form.samples)
-        and (form.samples > 1 or term.path.is_listed)
+        if term.path.averagings > (term.count == form.samples) and (form.samples > 1 or term.path.is_listed)
     ]
     if not averaged and len(form.pieces) >= form.samples:
         for term in form.pieces:  # a mean of several terms for each sample, as in `sum(losses) / (2 * len(x))`
             divisor = term.path.divisor
-            is_averaged = term.path.is_listed and type(divisor) is float and not divisor % form.samples
+            is_averaged = term.path.is_listed and not divisor % form.samples
             if is_averaged and nodes.is_of_one_sample(term.node, form.samples):
                 averaged.append(term)
     if not averaged:
@@ -204,6 +220,8 @@ class Plan(Enum):
     BY_DIVISORS = auto()  # give each term its share
     DIFFERENT = auto()  # give up, since their terms do not correspond
     NONLINEAR = auto()  # give up, since the loss is no sum of means
+    IN_DOUBT = auto()  # give up, since a part does not show what it adds to a count; see `rows.py`
+    HIDDEN = auto()  # give up, since an activation checkpoint holds a divisor or a factor
 
 
 @dataclass(frozen=True)
@@ -228,7 +246,19 @@ class PartLosses:
         total: float = sum(getattr(part, name) for part in self.parts)
         return getattr(own, name) / total if total else own.samples / sum(part.samples for part in self.parts)
 
+    @property
+    def needs_reading(self) -> bool:
+        """Whether the parts have to read their missing numbers and compare again, since the plan depends on them."""
+        is_plain = len({part.layout for part in self.parts}) == 1 and all(part.has_pieces < 2 for part in self.parts)
+        return not is_plain and any(part.needs_device for part in self.parts)
+
     def choose_plan(self) -> Plan:
+        plan = self._choose_plan()
+        hides = max((part.hides for part in self.parts), default=0) if len(self.parts) > 1 else 0
+        is_hidden = (hides > 1 and plan is not Plan.NONLINEAR) or (hides and plan is Plan.BY_DIVISORS)
+        return Plan.HIDDEN if is_hidden else plan
+
+    def _choose_plan(self) -> Plan:
         filled = self.filled
         if not filled or len(self.parts) == 1:
             return Plan.KEEP
@@ -238,6 +268,11 @@ class PartLosses:
             return Plan.BY_SAMPLES
         if _differ([part.witness for part in filled]):
             return Plan.NONLINEAR
+        if self.is_in_doubt(Suspicion.IF_MEAN):
+            return Plan.IN_DOUBT
+        pieces = [part.has_pieces for part in self.parts]
+        if min(pieces) and max(pieces) > 1 and math.isnan(first.columns):
+            return Plan.BY_SAMPLES
         if not correspond:
             return Plan.DIFFERENT
         if _differ([part.columns for part in filled]) and all(part.divisors == first.divisors for part in filled):
@@ -255,7 +290,21 @@ class PartLosses:
     @property
     def terms(self) -> range:
         """The numbers of the counted terms, if these correspond."""
-        return range(max(len(part.divisors) for part in self.parts))
+        return range(max((len(part.divisors) for part in self.parts), default=0))
+
+    def is_in_doubt(self, least: Suspicion) -> bool:
+        """Whether a small divisor counts something of the batch. One that is equal in all parts needs `least`."""
+        filled = self.filled
+        if len({part.layout for part in filled}) > 1:
+            return any(suspicion >= least for part in filled for suspicion in part.suspicions)
+        for index in self.terms:
+            if suspicion := max(part.suspicions[index] for part in filled):
+                counts = [part.counts[index] for part in filled]
+                are_equal = len(set(counts)) == 1
+                ratios = [one / part.samples for one, part in zip(counts, filled, strict=True)]
+                if suspicion >= least if are_equal else _differ(ratios):
+                    return True
+        return False
 
     @property
     def is_ambiguous(self) -> bool:
@@ -309,7 +358,7 @@ def make_summands(form: Form, terms: int, device: torch.device) -> Tensor:
 
 def _expand(numbers: Tensor, samples: Tensor | int) -> Tensor:
     """The squares are there so that the sums over the parts tell whether a number is equal in all of them."""
-    divisor, factor, *answers = numbers.view(*numbers.shape[:-1], -1, _NUMBERS).unbind(-1)
+    divisor, factor, *answers, _, _ = numbers.view(*numbers.shape[:-1], -1, _NUMBERS).unbind(-1)
     ratio = divisor / samples
     has_factor = factor != 0
     scaled = torch.where(has_factor, ratio / factor, 0)
@@ -329,12 +378,12 @@ def find_shares(own: Tensor, sums: Tensor, sample_share: float) -> Tensor:
     parts, divisors, squares, ratios, ratio_squares, factors, scaled, scaled_squares, *answers = sums.unbind(1)
     lengths, spans, doubts = answers
 
-    def are_equal(count: Tensor, total: Tensor, total_of_squares: Tensor) -> Tensor:
-        return (count * total_of_squares - total**2).abs() < (_TOLERANCE * total) ** 2
+    def are_equal(number: Tensor, total: Tensor, total_of_squares: Tensor) -> Tensor:
+        return (number * total_of_squares - total**2).abs() < (_TOLERANCE * total) ** 2
 
     has_one_ratio = are_equal(parts, ratios, ratio_squares)
     is_length = (lengths == parts) | ((spans == parts) & has_one_ratio)
     is_constant = (doubts > 0) & are_equal(parts, divisors, squares)
     is_made_up = are_equal(factors, scaled, scaled_squares) & ~has_one_ratio
-    counts_samples = is_length | is_constant | is_made_up | ~(divisors > 0)
+    counts_samples = is_length | is_constant | is_made_up | ~(divisors.abs() > 0)
     return torch.where(counts_samples, sample_share, own[:, 1] / divisors)

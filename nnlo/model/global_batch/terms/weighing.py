@@ -18,7 +18,7 @@ from torch.autograd.graph import GradientEdge
 from nnlo.model.batch_step import StepResult
 from nnlo.model.global_batch.backflow import stop_nan
 from nnlo.model.global_batch.terms.form import Form, Term
-from nnlo.model.global_batch.terms.nodes import recompute
+from nnlo.model.global_batch.terms.nodes import CROSS_ENTROPIES, recompute
 from nnlo.model.global_batch.terms.shares import LossSummary, PartLosses, Summariser
 
 _Gradients = Sequence[Tensor | None]
@@ -29,8 +29,10 @@ def summarise_result(
 ) -> LossSummary:
     """Return the summary of a step's `result`, whose loss has this `form`. With `reads_devices`, it is complete."""
     counted = form.counted
-    if result.counted is not None and len(counted) == 1 and isinstance(counted[0].divisor, Tensor):
-        counted[0].divisor = float(result.weight or 0)  # the step has read that of its cross entropy from the device
+    if result.counted is not None and len(counted) == 1 and counted[0].name in CROSS_ENTROPIES:
+        term = counted[0]
+        if isinstance(term.divisor, Tensor) or form.checkpointed:  # the step has it already
+            term.divisor = term.path.divisor * float(result.weight or 0)
     if reads_devices:
         form.read_devices()
     weight = rows = form.samples if result.weight is None else result.weight
@@ -38,8 +40,7 @@ def summarise_result(
         rows = result.counted
     elif result.weight is None and isinstance(result.labels, Tensor) and result.labels.dim():
         rows = len(result.labels)
-    assert result.loss is not None
-    return summarise(result.loss, form, weight, rows, witness)
+    return summarise(form, weight, rows, witness)
 
 
 def weigh_result(

@@ -64,7 +64,8 @@ def _can_leave_divisor_on_device(job: JobPlan, context: RankContext) -> bool:
     adds_on_devices = context.device != HOST and context.torch_group is not None and not job.has_teams
     is_only_for_terms = not (job.metrics or step.names or job.config.devices.compile) and job.step_batches == 1
     has_parts = job.loss_rule.weighs_terms and job.batch_parts > 1
-    return adds_on_devices and has_parts and is_only_for_terms and step.weight is BatchWeight.DIVISOR
+    is_in_graph = step.weight is BatchWeight.DIVISOR and not step.hides_graph
+    return adds_on_devices and has_parts and is_only_for_terms and is_in_graph
 
 
 def make_step(

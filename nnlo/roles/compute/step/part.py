@@ -56,10 +56,8 @@ class PartStep(Attempter):
         self._taken = part
         self._start = None
         if guard := self._guard:
-            guard.forget()
-            epoch = self.prefetcher.taken[0]
-            if guard.is_trial_due(epoch):
-                await self._wait(partial(guard.repeat_trial, epoch, partial(self._try_division, part)), "setup")
+            if guard.begin_batch(self.prefetcher.taken[0]):
+                await self._wait(partial(guard.repeat_trial, partial(self._try_division, part)), "setup")
             if self.calls.has_given_up:
                 self.variables.refuse_other_rows()
                 whole = EMPTY_PART if self.calls.rank else await self.prefetcher.read_whole(part)
