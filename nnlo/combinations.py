@@ -70,7 +70,7 @@ TWO_READINGS = "a list in a batch that may hold samples, or arrays with a row fo
 UNKNOWN_SIZE = "ready batches in a custom loop, without batch"
 UNSPLIT_LOSS = "run.backward() with neither a prepared loader nor run.split()"
 UNSPLIT_LOADER = "training on a further stream, batch sampler or loader of small batches, without train=True"
-NO_SPLIT = "run.split() without split_batches"
+NO_SPLIT = "run.split() without mode='split'"
 SHARE_COUNT = "a new run with more or fewer batch shares than workers"
 OTHER_SIZES = "sample sizes that differ between ranks"
 DISTRIBUTED_SHARES = "automatic batch shares for a model in DDP or FSDP2"
@@ -191,12 +191,12 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              "shape {shape}, {place}: put the samples first, or {way}"),
         Rule(TWO_READINGS, "{flag}: {doubt}: for rows, put the arrays in a dict; for samples, {way}"),
         Rule(UNKNOWN_SIZE,
-             "split_batches=True cuts ready batches along their first axis: state their size by nnlo.init(batch=)"),
+             "mode='split' cuts ready batches along their first axis: state their size by nnlo.init(batch=)"),
         Rule(UNSPLIT_LOSS,
-             "run.backward(): with split_batches=True, take each batch from a prepared loader or from run.split(); "
+             "run.backward(): with mode='split', take each batch from a prepared loader or from run.split(); "
              "if you have kept the batch, name it by batch="),
         Rule(UNSPLIT_LOADER,
-             "split_batches=True cuts the batches of this loader only for training: write run.prepare(loader, "
+             "mode='split' cuts the batches of this loader only for training: write run.prepare(loader, "
              "train=True)"),
         Rule(NO_SPLIT, "run.split() cuts a global batch: give nnlo.init() mode='split'"),
         Rule("--gather-loss", _FOR_PARTS, without="--split-batches | --n-processes | --batch all | --micro-batch"),

@@ -6,7 +6,6 @@ every batch is looked up once, at import, so that the call goes straight to torc
 
 from __future__ import annotations
 
-import inspect
 import pkgutil
 import sys
 import threading
@@ -179,10 +178,14 @@ def is_checkpointed(node: object, name: str) -> bool:
 
 def can_run_again(node: object, name: str) -> bool:
     """Whether the checkpoint that holds a node's argument may run more than once, as a selective one may not."""
+
+    def read_enclosed(function: Any, variable: str) -> Any:
+        return function.__closure__[function.__code__.co_freevars.index(variable)].cell_contents
+
     try:
-        frame = inspect.getclosurevars(getattr(node, f"_raw_saved_{name}").unpack_hook).nonlocals["frame"]
-        return isinstance(inspect.getclosurevars(frame.recompute_fn).nonlocals["recompute_context"], nullcontext)
-    except (AttributeError, KeyError):
+        region = read_enclosed(getattr(node, f"_raw_saved_{name}").unpack_hook, "frame")
+        return isinstance(read_enclosed(region.recompute_fn, "recompute_context"), nullcontext)
+    except (AttributeError, ValueError):
         return False
 
 
@@ -330,10 +333,19 @@ def is_lost_by_fork(device_module: object) -> bool:
     return bool(getattr(device_module, "_is_in_bad_fork", bool)())
 
 
+def list_groups() -> list[Any]:
+    """All process groups of torch.distributed."""
+    return list(_read(_find("torch.distributed.distributed_c10d:_world"), "pg_map"))
+
+
 def list_group_backends() -> list[object]:
-    """The backends of all process groups of torch.distributed."""
-    groups = _read(_find("torch.distributed.distributed_c10d:_world"), "pg_map")
-    return [group._get_backend(device) for group in groups for device in group._device_types]
+    """The backends of all process groups."""
+    return [group._get_backend(device) for group in list_groups() for device in group._device_types]
+
+
+def count_group_collectives(group: Any) -> int:
+    """The collectives that this rank has begun on a group. Raises RuntimeError, unless its backend is gloo or NCCL."""
+    return int(group._get_sequence_number_for_group())
 
 
 def is_compiler_imported() -> bool:

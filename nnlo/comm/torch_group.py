@@ -234,7 +234,8 @@ async def create_torch_group(
     store.set_timeout(timeout)  # a rank may come late to a further group
     if warning is None:
         return TorchGroup(device)
-    return TorchGroup(device, own=own_groups.pop(), unasked=UnaskedGroup(warning, reach_store))
+    own = own_groups.pop()
+    return TorchGroup(device, own=own, unasked=UnaskedGroup(warning, reach_store, own))
 
 
 def _own_address() -> str:

@@ -19,6 +19,7 @@ import torch.distributed as dist
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
 from nnlo.runtime.clock import running_time
+from nnlo.torch_compat import count_group_collectives, list_groups
 
 #: Seconds between two looks at the default group.
 LOOK_SECONDS = 2.0
@@ -70,12 +71,14 @@ class UnaskedGroup:
     Args:
         warning: What the first rank that sees a collective logs; empty to stay silent.
         reach_store: Opens a new connection to the group's store. A collective that hangs may block the group's own.
+        own: The second group.
     """
 
     #: The one that is open in this process.
     current: UnaskedGroup | None = None
 
-    def __init__(self, warning: str, reach_store: Callable[[], Any]) -> None:
+    def __init__(self, warning: str, reach_store: Callable[[], Any], own: object = None) -> None:
+        self.own = own
         self._warning = warning
         self._reach_store = cache(reach_store)
         self._rank = dist.get_rank()
@@ -89,7 +92,7 @@ class UnaskedGroup:
 
     def close(self) -> None:
         """Stop watching. The rank with the store takes a last look; for the others, the store may be gone."""
-        UnaskedGroup.current = None
+        UnaskedGroup.current = self.own = None
         self._closed.set()
         self._thread.join(LOOK_SECONDS)
         if self._rank == 0:
@@ -133,8 +136,21 @@ class UnaskedGroup:
 
 def _count_collectives() -> int:
     """The collectives that have begun on the default group; 0 if its backend lacks this private method."""
-    group: Any = dist.group.WORLD
     try:
-        return int(group._get_sequence_number_for_group())
+        return count_group_collectives(dist.group.WORLD)
     except (AttributeError, RuntimeError):
         return 0
+
+
+def count_script_collectives() -> float:
+    """How many collectives the script and its libraries have begun on torch's groups; NaN if a group does not tell.
+
+    On a group of the script's own, nnlo's collectives count too.
+    """
+    if not (dist.is_available() and dist.is_initialized()):
+        return 0
+    own = UnaskedGroup.current and UnaskedGroup.current.own
+    try:
+        return sum(count_group_collectives(group) for group in list_groups() if group is not own)
+    except (AttributeError, RuntimeError):
+        return math.nan

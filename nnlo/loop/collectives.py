@@ -39,6 +39,8 @@ class Collectives:
         self.options = options
         self.warnings = StepWarnings(progress, options, verbose)
         self._handover = self.driver.handover
+        #: How often the script has combined values of all workers.
+        self.combinations = 0
         #: While the function of `Run.accumulate` runs on a micro-batch, the values that it logs.
         self.micro_batch_logs: dict[str, Any] | None = None
         #: Whether `Run.accumulate` is running with micro-batches; unlike `is_accumulating`, also in backward passes.
@@ -96,6 +98,8 @@ class Collectives:
         if joined and not joined.source.trains and joined.shard.worker.world_size > self.driver.worker.world_size:
             self.progress.warnings.warn(f"an evaluation in step {self.state.step} lacks samples that a lost worker had")
         self.state.iterators.unjoined = None
+        self.state.shard_scores.note_combination(reading)
+        self.combinations += 1
         if reading:
             reading.note_join()
         return answers
@@ -124,6 +128,12 @@ class Collectives:
         if is_first or data is None:
             return value
         return load_on_device(data.numpy().tobytes(), self.driver.device)
+
+    def share(self, value: Any, call: str) -> Any:
+        """As `broadcast`, for a call by which the script shows that it has dealt with the workers' own results."""
+        shared = self.broadcast(value, call)
+        self.state.shard_scores.note_combination(self.fetcher.find_reading())
+        return shared
 
     def run_together(self, call: str, work: Callable[[], None]) -> None:
         """Call `work` once all workers have arrived. If it raises an NnloError on any worker, raise on all of them."""

@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader
 
 from nnlo.combinations import OTHER_SIZES, OTHER_SPLIT, OWN_SHARDS, UNSPLIT_LOADER, UNSPLIT_LOSS, refuse
 from nnlo.comm.torch_group import count_group_ranks
+from nnlo.comm.unasked_group import count_script_collectives
 from nnlo.data.cut import SampleSizes
 from nnlo.data.datasets.micro_batches import CollatedMicroBatches
 from nnlo.data.datasets.sharded import ShardedLoader
@@ -60,10 +61,11 @@ class PreparedLoader(ShardedLoader):
         vars(self).update(_source=source, _fetcher=fetcher, loader=source.loader)
 
     def __getattr__(self, name: str) -> Any:
-        if name == "loader":  # while the object is being copied
+        if name in ("loader", "_source"):  # while the object is being copied
             raise AttributeError(name)
         if name == "state_dict" and hasattr(self.loader, name):
             return self._read_state
+        self._source.dataset_requests += name == "dataset"
         return getattr(self.loader, name)
 
     def _read_state(self) -> Any:
@@ -132,7 +134,7 @@ def _may_be_awaited(iterator: LoaderIterator) -> bool:
 
 def _refuse_time_axis(finding: str) -> NoReturn:
     raise OptionsError(
-        f"split_batches=True: {finding}: put the samples first, and transpose them in the loop; or prepare a "
+        f"mode='split': {finding}: put the samples first, and transpose them in the loop; or prepare a "
         "DataLoader of single samples, without collate_whole"
     )
 
@@ -225,6 +227,7 @@ class Fetcher:
 
     def note_drawn_part(self, part: Any, samples: int) -> None:
         """Record a local batch of `Run.split`, whose lists no loader has stacked, for later gathers."""
+        self._state.close_scores()
         self.gathered_lists.stacks = False
         self.gathered_lists.note_batch(part, samples)
         self._watch_time_axis(part, samples)
@@ -332,6 +335,7 @@ class Fetcher:
     def _begin(self, iterator: LoaderIterator, partners: int) -> None:
         source = iterator.source
         progress = self._progress
+        iterator.collectives, iterator.dataset_requests = count_script_collectives(), source.dataset_requests
         iterator.is_threaded = threading.current_thread() is not self._thread
         if not (iterator.is_threaded or partners):
             progress.end_pass_if_over()
@@ -469,6 +473,8 @@ class Fetcher:
                 if not iterator.is_threaded:
                     self._iterators.track_padding()
                 iterator.source.awaits_loss |= not iterator.evaluates
+                if not (iterator.evaluates or iterator.is_threaded):
+                    self._state.close_scores()
                 if iterator.use is Use.READING and iterator.shard.ends_within(iterator.queue.fetched):
                     iterator.source.count_whole_pass(iterator.seeds)
                 if self._state.has_checkpoints and self._begins_step(iterator):
@@ -566,8 +572,10 @@ class Fetcher:
             source.set_epoch(source.passes)
         elif not (iterator.is_trained or queue.waiting) and iterator.shard.worker.world_size > 1:
             self._warnings.has_read = True
-            if not (iterator.is_joined or count_group_ranks()):
+            if not iterator.is_joined:
                 self._iterators.unjoined = iterator
+            if self._state.objects.modules and not (self._state.is_in_train_mode or iterator.is_threaded):
+                self._state.shard_scores.add(iterator)
         iterator.note_caches()
         iterator.state = IteratorState.EXHAUSTED
         if ends_pass:
@@ -609,6 +617,7 @@ class Fetcher:
             if is_cut_for_evaluation or not iterator.shard.is_split:
                 refuse(UNSPLIT_LOADER)
             if not (iterator.is_trained or self._progress.is_halted):
+                self._warnings.check_batch_size(iterator.source.batch_size)
                 answers = self._rendezvous.exchange("begins a pass", iterator.shard.describe_order(), iterator)
                 if not np.allclose([answer.value for answer in answers], answers[0].value, rtol=1e-4):
                     refuse(OWN_SHARDS, fault=f"a prepared loader yields other batches on each worker ({OWN_SHUFFLE})")

@@ -25,6 +25,7 @@ from nnlo.checkpoint.schedule_changes import (
 from nnlo.combinations import BEST_WEIGHTS, OTHER_GROUPS, OTHER_OBJECTS, PLAIN_TENSOR, refuse
 from nnlo.loop.distributed.models import DistributedModels
 from nnlo.loop.optimizer_state import OptimizerState
+from nnlo.loop.replacements import Replacements
 from nnlo.migrations.compiled_names import rename_late_modules
 from nnlo.model.local_state import refuse_parameters
 from nnlo.optim.use import OptimizerUse
@@ -68,6 +69,7 @@ class LoopObjects:
         distributed: The submodules that use DDP or FSDP.
         restored_checks: Run once by `end_restoring`, when the script has had time to repeat its changes of `module`.
         kept_with_best: The untrained models that get their best weights too; None if the run keeps no best weights.
+        replacements: What is known of the optimizers that the loop prepares in the place of others.
         is_internal: Whether nnlo itself, and not the script, is saving or loading a state.
     """
 
@@ -98,6 +100,7 @@ class LoopObjects:
         self._late: dict[str, dict[str, list[Any]]] = {}  # prepared during the training, by class and moment
         self._saved_late: dict[str, Tree] = {}
         self._late_changes: list[Change] = []
+        self.replacements = Replacements()
 
     def __contains__(self, item: object) -> bool:
         prepared = (*self.modules, *self.optimizers, *self._released_optimizers, *self.others)
@@ -124,6 +127,7 @@ class LoopObjects:
         for objects in self._list_first().values():
             objects.clear()
         self._late.clear()
+        self.replacements = Replacements()
 
     @contextmanager
     def internal_call(self) -> Iterator[None]:
@@ -145,6 +149,8 @@ class LoopObjects:
                 self._sharded_parameters[item] = list(item.parameters())
         elif isinstance(item, Optimizer):
             self._note_settings(item)
+            if self._has_begun:
+                self.replacements.note_new(item, moment, self.first_optimizers)
             self.uses.setdefault(item, OptimizerUse())
             self.optimizers.append(item)
             self._optimizer_states[item] = OptimizerState(item)
@@ -315,6 +321,8 @@ class LoopObjects:
             kept = {moment: objects for moment, objects in moments.items() if moment not in within[:-1]}
             is_renewed = len(within) > 1
             state["late"][name] = [{moment: list(map(self._save, kept[moment])) for moment in kept}, is_renewed]
+        if replacements := self.replacements.state_dict(self.first_optimizers):
+            state["replacements"] = replacements
         state["attached"] = self.list_attached()
         if lagging := read_lagging_weights(self.module):
             state["pruned"] = lagging
@@ -352,6 +360,7 @@ class LoopObjects:
         for item, (_, saved) in zip(self._list_meters(), state["meters"], strict=False):
             self._load(item, saved)
         self._saved_late = dict(state["late"])
+        self.replacements.load_state_dict(state.get("replacements", {}), self.first_optimizers)
         for path, value in state["attached"].items():
             name, _, key = path.rpartition(".")
             parameter = find_parameter(self.module, name)
@@ -409,7 +418,7 @@ class LoopObjects:
         moments = dict(self._late.get(name, {}))
         last = next(reversed(saved))
         new = [moment for moment in moments if moment not in saved]
-        if new and last not in moments and not is_renewed:
+        if new and last not in moments and self.replacements.is_same(name, new[-1], default=not is_renewed):
             moments[last] = moments.pop(new[-1])
         return moments
 

@@ -28,6 +28,7 @@ from nnlo.loop.calls.run_log import LateLogs, log_value
 from nnlo.loop.calls.splitting import DrawnBatches
 from nnlo.loop.collectives import Collectives
 from nnlo.loop.diagnostics.batches import BatchWarnings
+from nnlo.loop.diagnostics.shard_scores import UNCOMBINED
 from nnlo.loop.distributed.models import unwrap
 from nnlo.loop.distributed.process_group import GroupOptions
 from nnlo.loop.driver import RoleDriver
@@ -47,7 +48,7 @@ from nnlo.loop.state import LoopState
 from nnlo.loop.stepping.averaged import AveragedStepping, SplitStepping
 from nnlo.loop.stepping.base import Stepping
 from nnlo.loop.stepping.local import GuidedStepping, LocalStepping, SentStepping
-from nnlo.loop.weight_files import read_weights, save_weights
+from nnlo.loop.weight_files import read_weights, save_object, save_weights
 from nnlo.manager import MPIManager
 from nnlo.manager.checks import choose_masterless_world, choose_world, make_topology
 from nnlo.manager.devices import options_for_algorithm
@@ -335,7 +336,7 @@ class Run:
             train: Whether the loop trains on these loaders, so that their `len` is the same on all workers. By default,
                 this is true for the first loader, and for any other loader from its first `backward` on.
             ahead: How many batches the loop fetches from these loaders before it needs them, as a prefetcher does.
-            sample_sizes: With `split_batches`, a number for each sample of the first loader among `objects`, such as
+            sample_sizes: With `mode="split"`, a number for each sample of the first loader among `objects`, such as
                 its tokens or atoms. The loop trains on that loader. Each of its batches is sorted by size, and cut into
                 parts of equal cost, which pad less. A pass under `torch.no_grad()` keeps its order.
 
@@ -407,7 +408,7 @@ class Run:
             loss: The loss of the gathered rows, or of this worker's batch.
             samples: The number of items, such as tokens, that this worker's loss is the mean of. It weights this
                 worker's gradient, and with 0 the batch is left out. By default, it is the samples of the current batch
-                of a prepared loader, or 1. With `split_batches`, each mean in the loss counts by its own divisor.
+                of a prepared loader, or 1. With `mode="split"`, each mean in the loss counts by its own divisor.
             batch: The batch of the loss, if the loop holds several: the object that a prepared loader has yielded, or
                 any tensor of it. By default, it is the batch that was fetched last, or `ahead` batches earlier.
             reduction: "sum" adds the workers' losses instead of averaging them, in `allreduce`. It is for a loss that
@@ -467,7 +468,7 @@ class Run:
 
     @name_keywords_in_errors(training_options)
     def split(self, batch: T) -> T:
-        """Return this worker's slice of the first worker's batch, with `split_batches`; all workers have to call this.
+        """Return this worker's slice of the first worker's batch, with `mode="split"`; all workers have to call this.
 
         That batch is the global batch, so its size is the effective batch size. The next `backward` is weighted by the
         size of the slice. If a short batch leaves a worker no samples, the worker gets a padding batch, whose loss has
@@ -478,7 +479,7 @@ class Run:
                 sent to all workers, so indices are cheaper.
 
         Raises:
-            OptionsError: Without `split_batches`, if the first axes differ, and if a list may hold samples or fields.
+            OptionsError: Without `mode="split"`, if the first axes differ, and if a list may hold samples or fields.
 
         Example:
             >>> rows = run.split(torch.randint(len(x), (64,)))
@@ -584,11 +585,11 @@ class Run:
         Example:
             >>> folder = run.broadcast(time.strftime("runs/%H-%M-%S"))
         """
-        return cast(T, self._collectives.broadcast(value, "calls run.broadcast()"))
+        return cast(T, self._collectives.share(value, "calls run.broadcast()"))
 
     def barrier(self) -> None:
         """Wait until all workers have come here, as after the first has written a file that the others read."""
-        self._collectives.broadcast(None, "calls run.barrier()")
+        self._collectives.share(None, "calls run.barrier()")
 
     @contextmanager
     def main_first(self) -> Iterator[None]:
@@ -620,23 +621,25 @@ class Run:
 
     # Files of weights.
 
-    def save(self, model: nn.Module, path: str | os.PathLike[str]) -> None:
-        """Write the whole weights of a model, even if it is sharded; all workers have to call this.
+    def save(self, model: Any, path: str | os.PathLike[str]) -> None:
+        """Write the whole weights of a model, or any object that `torch.save` takes; all workers have to call this.
 
-        The first worker replaces the file atomically. It has the weights of `centre`, under the names of the model
-        without `DistributedDataParallel` and `torch.compile`.
+        The first worker replaces the file atomically, and the others wait for that. It has the weights of `centre`, and
+        sharded tensors whole. A model's have the names without `DistributedDataParallel` and `torch.compile`.
 
         Args:
-            model: The model.
+            model: The model, or an object such as a dict of state dicts.
             path: A .safetensors file, which has tied weights once; any other name gives a file for `torch.load`.
 
         Example:
             >>> run.save(model, "model.safetensors")
+            >>> run.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, "last.pt")
         """
+        save = save_weights if isinstance(model, nn.Module) else save_object
 
         def write() -> None:
             with self.centre():
-                save_weights(model, Path(path), self.is_main and not Observer.current)
+                save(model, Path(path), self.is_main and not Observer.current)
 
         self._collectives.run_together("calls run.save()", write)
 
@@ -684,6 +687,8 @@ class Run:
 
     def _disconnect(self) -> None:
         self.finish()
+        if self._state.shard_scores.take():  # until now, the script could still combine them
+            self._progress.warnings.warn(UNCOMBINED)
         self._close_world()
         self._late_logs.publish(self._keywords["verbose"])
 

@@ -6,10 +6,13 @@ import copy
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
+import torch
+
 from nnlo.loop.calls.scores import Scores
 from nnlo.loop.data.contents import Contents
 from nnlo.loop.data.iterators import Iterators
 from nnlo.loop.data.passes import EpochPasses
+from nnlo.loop.diagnostics.shard_scores import ShardScores
 from nnlo.loop.generators import Generators
 from nnlo.loop.logs import VALIDATION_PREFIX, Means
 from nnlo.loop.objects import LoopObjects
@@ -41,6 +44,7 @@ class LoopState:
     contents: Contents = field(default_factory=dict)  # a fingerprint of the first loader's dataset when the run began
     logs: Means = field(default_factory=Means)  # the values of `Run.log` in this epoch
     scores: Scores = field(default_factory=Scores)  # where the script has validated in this epoch, with which weights
+    shard_scores: ShardScores = field(default_factory=ShardScores)
     recent_logs: Means = field(default_factory=Means)  # with `log_every`, the training logs since the last update
     epoch: int = 0
     step: int = 0  # see `Run.step`
@@ -94,6 +98,11 @@ class LoopState:
     def has_validated(self) -> bool:
         """Whether the script has logged a `val_` metric in this epoch."""
         return any(name.startswith(VALIDATION_PREFIX) for name in self.logs)
+
+    def close_scores(self) -> None:
+        """Call this where a training step may begin, before any of its collectives; see `ShardScores`."""
+        if self.shard_scores.is_waiting and torch.is_grad_enabled() and self.is_in_train_mode:
+            self.shard_scores.close()
 
     def count_step(self) -> None:
         """Increment `step` if an optimizer has stepped since the last call. Call this when a batch is done."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -19,7 +20,7 @@ from nnlo.errors import OptionsError
 from nnlo.loop.distributed.models import unwrap
 from nnlo.model.weight_files import load_weights
 from nnlo.storage.io.atomic import atomic_write
-from nnlo.storage.io.weights import copy_state_dict, drop_tied_tensors, safetensors_metadata, write_pt
+from nnlo.storage.io.weights import copy_state_dict, drop_tied_tensors, safetensors_metadata, write_object, write_pt
 from nnlo.storage.serialize import StoredTensor, encode_header, has_header_name, iterate_bytes, read_header
 from nnlo.tensors.loading.hooks import run_load_hooks
 from nnlo.tensors.module_state import read_state_dict
@@ -53,6 +54,10 @@ def save_weights(model: nn.Module, path: Path, writes: bool) -> None:
         refuse(ENDED_GROUP, path=path)
     with _without_wrappers(model) as bare:
         state = copy_state_dict(bare, borrows=True, keeps_shards=True)
+    _save_state(state, path, writes)
+
+
+def _save_state(state: dict[str, Any], path: Path, writes: bool) -> None:
     unique = encode_unknown_dtypes(drop_tied_tensors(state, is_alphabetical=False), has_header_name)
     tensors = dict(sorted(unique.items(), key=lambda item: -item[1].itemsize))  # so that all are aligned
     wholes = map(_gather, tensors.values())
@@ -61,6 +66,30 @@ def save_weights(model: nn.Module, path: Path, writes: bool) -> None:
             _write(path, state, tensors, wholes)
     finally:
         deque(wholes, maxlen=0)  # also after an error, since the others wait
+
+
+def save_object(value: Any, path: Path, writes: bool) -> None:
+    """As `save_weights`, for anything that `torch.save` takes. A .safetensors file takes only a dict of tensors."""
+    if path.suffix == _SAFETENSORS:
+        if not (isinstance(value, Mapping) and all(isinstance(item, Tensor) for item in value.values())):
+            raise OptionsError(f"{path}: this format holds only a model or a dict of tensors: give a .pt file")
+        _save_state(dict(value), path, writes)
+        return
+    if count_group_ranks():
+        value = _gather_within(value)
+    if writes:
+        write_object(path, value)
+
+
+def _gather_within(value: Any) -> Any:
+    """Make the sharded tensors in nested dicts whole. All else stays the same object, which may refer to itself."""
+    if is_sharded(value):
+        return _gather(value).cpu()
+    if not isinstance(value, dict):
+        return value
+    wholes = copy.copy(value)
+    wholes.update({key: _gather_within(item) for key, item in value.items()})
+    return wholes
 
 
 def _gather(tensor: Any) -> Tensor:

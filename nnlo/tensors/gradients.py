@@ -16,12 +16,16 @@ from nnlo.torch_compat import copy_all
 class GradientVector:
     """The `.grad` of some parameters, and a flat vector that shares no memory with them.
 
+    If it `marks_rows`, the rows that a sparse gradient lacks are marked as missing, and a row of zeros stays one of its
+    rows. SparseAdam moves only those. Otherwise, its rows are those that are not 0.
+
     Attributes:
         parameters: The given parameters that have elements.
         vector: As much of the start of `memory` as the gradients take, one after another.
     """
 
-    def __init__(self, slots: Mapping[nn.Parameter, TensorSlot], memory: Tensor) -> None:
+    def __init__(self, slots: Mapping[nn.Parameter, TensorSlot], memory: Tensor, marks_rows: bool = False) -> None:
+        self._marks_rows = marks_rows
         self.parameters = [parameter for parameter, slot in slots.items() if slot.size]
         packed = make_slots((slot.name, slot.shape) for slot in slots.values() if slot.size)
         self.vector = memory[: count_elements(packed)]
@@ -35,6 +39,7 @@ class GradientVector:
     def pack(self) -> list[int]:
         """Fill the vector; returns the numbers of the parameters without a gradient, which are marked as missing."""
         missing = []
+        marked = {}
         views = []
         gradients = []
         for index, parameter in enumerate(self.parameters):
@@ -44,6 +49,9 @@ class GradientVector:
                 continue
             if gradient.is_sparse:
                 self._sparse[index] = gradient.sparse_dim()
+                if self._marks_rows and not gradient.is_complex():
+                    marked[index] = gradient.coalesce()
+                    continue
                 gradient = gradient.to_dense()
             views.append(self._views[index])
             gradients.append(as_real(gradient) if self._has_complex else gradient)
@@ -51,6 +59,9 @@ class GradientVector:
         self.vector.index_add_(0, self._firsts, self._zeros)  # a gradient of -0.0 is not a missing one
         for index in missing:
             mark_missing(self._views[index])
+        for index, gradient in marked.items():
+            view = mark_missing(self._views[index])
+            view[tuple(gradient.indices())] = gradient.values().to(view.dtype) + 0.0
         return missing
 
     def clear(self) -> None:
@@ -75,7 +86,10 @@ class GradientVector:
             elif index in self._sparse:
                 # `Tensor.to_sparse` takes far longer, since it sorts an index for each element and not for each row.
                 dense = self._views[index].to(parameter.dtype)
-                is_present = dense.reshape(*dense.shape[: self._sparse[index]], -1).any(-1)
+                rows = dense.reshape(*dense.shape[: self._sparse[index]], -1)
+                is_present = rows.any(-1)
+                if self._marks_rows and not dense.is_complex():
+                    is_present |= ~rows[..., 0].signbit()
                 parts = (is_present.nonzero().T.contiguous(), dense[is_present])
                 parameter.grad = torch.sparse_coo_tensor(
                     *parts, dense.shape, device=dense.device, is_coalesced=True, check_invariants=False

@@ -44,6 +44,7 @@ def log_value(collectives: Collectives, name: str, value: float | Tensor) -> Non
     if is_validation and not is_late:
         progress.note_score(name)
     iterator = fetcher.find_reading()
+    state.shard_scores.note_log(iterator)
     if iterator is None or iterator.is_trained:
         iterator = None if is_validation else fetcher.find_training()
     weight = 1

@@ -67,6 +67,9 @@ class LoaderIterator:
         sampler_epoch: The sampler's `epoch` when the pass began; None if it has none.
         first_asked: How many batches were waiting when the script first asked about its batch; 0 before that.
         is_joined: Whether the script has logged a result, or combined one across workers, within the pass.
+        is_combined: Whether that has given it a result for all workers' samples.
+        collectives: The `count_script_collectives` when the pass began.
+        dataset_requests: The source's when the pass began.
         stepped: The shard's position after the batches of the last optimizer step.
         contents: The dataset's fingerprint when training on the pass began, to compare workers and resumed runs.
     """
@@ -85,6 +88,9 @@ class LoaderIterator:
     sampler_epoch: int | None = None
     first_asked: int = 0
     is_joined: bool = False
+    is_combined: bool = False
+    collectives: float = 0
+    dataset_requests: int = 0
     stepped: int = 0
     contents: Contents = field(default_factory=dict)
 
@@ -104,6 +110,11 @@ class LoaderIterator:
     def is_active(self) -> bool:
         """Whether the script may still use a batch of this iterator: it is open, or prefetched batches remain."""
         return self.is_open or (self.is_exhausted and bool(self.queue.waiting))
+
+    @property
+    def has_asked_for_dataset(self) -> bool:
+        """Whether the script has taken the loader's `dataset` since the pass began, as for its length."""
+        return self.source.dataset_requests > self.dataset_requests
 
     @property
     def has_steps_left(self) -> bool:

@@ -104,6 +104,7 @@ class LoaderSource:
     Attributes:
         passes: The number of the next pass.
         joins: The number of calls of `nnlo.evaluate` and `nnlo.predict` that have got the loader.
+        dataset_requests: How often the script has taken the prepared loader's `dataset`.
         stacks: Whether torch's `default_collate` makes the batches.
         is_zipped: Whether a pass has begun together with a pass over a training loader, and so is sharded alike.
         least_part: The smallest slice into which a last step's batches are cut; infinite with `drop_last`.
@@ -129,6 +130,7 @@ class LoaderSource:
         self._layout = BatchLayout(way, self.stacks)
         self.passes = 0
         self.joins = 0
+        self.dataset_requests = 0
         self.is_zipped = False
         self.least_part = math.inf if loader.drop_last else LEAST_PART
         self.last_batch: FetchedBatch | None = None

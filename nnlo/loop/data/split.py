@@ -288,7 +288,7 @@ class RowsShard(Shard):
             self.layout.take(self._ahead[0], ALL_ROWS, self.full)
 
     def take_padding(self) -> tuple[Any, BatchMetadata]:
-        raise DataError("split_batches=True: the stream is longer on another worker: let all yield the same batches")
+        raise DataError("mode='split': the stream is longer on another worker: let all yield the same batches")
 
     def regroup(self, worker: WorkerRank, steps: int) -> None:
         self.worker = worker

@@ -60,6 +60,14 @@ class BatchWarnings:
                 "the batch size, or start fewer ranks"
             )
 
+    def check_batch_size(self, size: int) -> None:
+        """Warn if a loader's batches cannot be split, as when its items are whole batches."""
+        if size == 1 < self._driver.worker.world_size:
+            self.warn(
+                "the loader has batch_size=1, so one worker does all the work: if its items are whole batches, leave "
+                "it unprepared, and pass each through run.split()"
+            )
+
     def check_loss(self, batches: LossBatches) -> None:
         """Warn if a loss that counts by the first loader's samples mixes unequally sharded loaders."""
         shares = [batch.share for batch in batches.new.values()]

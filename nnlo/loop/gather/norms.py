@@ -14,7 +14,9 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.comm.torch_group import count_group_ranks
-from nnlo.errors import TrainingError
+from nnlo.comm.unasked_group import count_script_collectives
+from nnlo.errors import OptionsError, TrainingError
+from nnlo.logs import warn_once
 from nnlo.loop.collectives import Collectives
 from nnlo.loop.data.iterators import IteratorState
 from nnlo.loop.gather.held_part import HeldPart
@@ -22,6 +24,7 @@ from nnlo.loop.handover import Stage
 from nnlo.loop.rendezvous import name_loader
 from nnlo.loop.roles.norm_names import CURES, NormNames
 from nnlo.loop.roles.step_rendezvous import RECORD, Rows
+from nnlo.model.inspect.walker import is_users
 from nnlo.model.sync_norm.layers import SyncForward, list_norms, use_methods, without_process_group
 from nnlo.torch_compat import outside_compiler
 
@@ -61,6 +64,19 @@ class NormForward(SyncForward):
         super().__init__(model, layer, group, number)
         self._loop_group = group
         self._is_local = is_local
+        self._has_own_code = bool(self.hidden) or is_users(type(layer).forward.__module__)
+        self._calls_before = 0.0
+
+    def _count_calls(self) -> float:
+        return self._loop_group.collectives.combinations + count_script_collectives() if self._has_own_code else 0.0
+
+    def _report_own_code(self, has_statistics: bool) -> None:
+        """A layer that has made a collective call has the statistics of all workers by itself."""
+        if has_statistics and self._count_calls() == self._calls_before:
+            message = f"{self._describe_own_code()}, or give sync_batchnorm=False for each worker's own"
+            if self._layer.training and not self._loop_group.collectives.progress.is_finished:
+                raise OptionsError(message)
+            warn_once(message)
 
     @property
     def _is_in_step(self) -> bool:
@@ -71,6 +87,8 @@ class NormForward(SyncForward):
         # The workers may have unequal numbers of micro-batches.
         is_local = self._is_local or self._loop_group.collectives.is_in_accumulation
         if not is_local and self._is_in_step:
+            self._loop_group.collectives.state.close_scores()
+            self._calls_before = self._count_calls()
             return super()._run_with_statistics(*arguments, **keywords)
         # Outside a step, a `SyncBatchNorm` on a GPU is left to the script's process group. On a CPU, torch refuses.
         is_on_cpu = any(getattr(value, "is_cpu", False) for value in (*arguments, *keywords.values()))

@@ -118,6 +118,8 @@ class BatchGatherer:
         """All-gather the workers' parts. Raise TrainingError if they have different numbers of fields."""
         if self._driver.worker.world_size > 1:
             check_untransformed(part.tensors, is_in_func_transform)  # such a tensor has no storage to serialise
+        if any(tensor.requires_grad for tensor in part.tensors):
+            self._state.close_scores()
         answers, messages = self._send(part, not is_padding)
         if len(answers) == 1:
             joining, own, _ = join_alone(part)

@@ -102,7 +102,8 @@ class GradientMean(Exchange):
         self._buckets = []
         for run in runs:
             start = 0 if takes_turns else slots[run[0]].offset
-            self._buckets.append(GradientVector({parameters[index]: slots[index] for index in run}, memory[start:]))
+            own = {parameters[index]: slots[index] for index in run}
+            self._buckets.append(GradientVector(own, memory[start:], marks_rows=not self._codec))
         self._vector = memory
         self._short_bytes = as_array(memory) if is_short else None
         if isinstance(self._codec, BucketedCast):

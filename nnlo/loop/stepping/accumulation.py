@@ -20,6 +20,7 @@ from nnlo.loop.data.cutting import BatchCutter, CutBatch
 from nnlo.loop.gather.held_part import HeldPart
 from nnlo.loop.group import GATHER
 from nnlo.loop.stepping.base import Stepping
+from nnlo.loop.stepping.micro_terms import MicroTerms
 from nnlo.model.batch_step import StepResult, read_result
 from nnlo.model.global_batch.divisors import Divisor, read_divisor
 from nnlo.model.global_batch.step_group import GatherContext, find_gather
@@ -101,6 +102,7 @@ class Accumulator:
         self._gathered = Gathered.NOTHING
         self._always_gathers = True
         self._never_gathers = True
+        self._terms = MicroTerms()
         self._calls = 0  # the same on all workers, unlike the `_batches` that have had micro-batches
         self._check_cut: Callable[[bool], None] | None = None
 
@@ -171,6 +173,12 @@ class Accumulator:
             raise OptionsError(f"run.accumulate(): the pieces of a batch cannot be weighted, since {divisor.doubt}")
         return divisor
 
+    def _check_terms(self, result: StepResult, samples: int) -> None:
+        """Look at a loss whose weight is left to nnlo. With DDP or FSDP, that is the mean of the workers' losses."""
+        is_stated = result.weight is not None or self._is_fixed or self._gathered > Gathered.NOTHING
+        if samples and not (is_stated or self._objects.distributed.roots):
+            self._terms.check(result, samples)
+
     def _backward(self, result: StepResult, weight: float | None, named: Any) -> Tensor:
         assert result.loss is not None
         if Observer.current and not (weight is None and self._stepping.divides_batches):  # see `Run.backward`
@@ -188,6 +196,8 @@ class Accumulator:
             if len(micro_batches) == 1 and not (splitter and splitter.fixed_size):
                 part = micro_batches[0].batch
                 result = run_uncut(step, part, self._state, share_failure) if share_failure else step(part)
+                if self._stepping.divides_batches and self._collectives.driver.worker.world_size > 1:
+                    self._check_terms(result, samples or 0)
                 weight = samples if result.weight is None or samples == 0 else result.weight
                 loss = self._backward(result, weight, named)
                 scores = [_Score.of(result, micro_batches[0].samples if samples is None else samples)]
@@ -197,7 +207,7 @@ class Accumulator:
                 current = MicroBatchPass(
                     step, micro_batches, self._state, self._lists, self._is_fixed, checks, share_failure=share_failure
                 )
-                learner = _LoopLearner(self._collectives, self._stepping, samples)
+                learner = _LoopLearner(self._collectives, self._stepping, samples, self._check_terms)
                 with closing(current):
                     loss = learner.run(current, fallback, named, len(micro_batches), self._most, self._batches == 1)
                 scores = learner.scores
@@ -295,7 +305,14 @@ def _fill_up(micro_batches: list[MicroBatch], count: int) -> list[MicroBatch]:
 class _LoopLearner:
     """The `Learner` of one batch, whose gradient is in the parameters' `.grad`. `samples` is as in `CutBatch`."""
 
-    def __init__(self, collectives: Collectives, stepping: Stepping, samples: int | None) -> None:
+    def __init__(
+        self,
+        collectives: Collectives,
+        stepping: Stepping,
+        samples: int | None,
+        check_terms: Callable[[StepResult, int], None],
+    ) -> None:
+        self._check_terms = check_terms
         self._driver = collectives.driver
         self._objects = collectives.state.objects
         self._stepping = stepping
@@ -373,6 +390,7 @@ class _LoopLearner:
         return result.loss
 
     def score(self, micro_batch: MicroBatch, result: StepResult) -> tuple[Tensor, float]:
+        self._check_terms(result, 0 if self._samples == 0 else micro_batch.samples)
         self._has_weights |= result.weight is not None
         self._has_divisors |= result.terms is not None
         self.scores.append(_Score.of(result, 0 if self._samples == 0 else micro_batch.samples))

@@ -21,6 +21,7 @@ from nnlo.combinations import ENDED, OWN_BACKWARD, UNPREPARED_STEP, refuse
 from nnlo.errors import OptionsError
 from nnlo.loop.collectives import Collectives
 from nnlo.loop.data.iterators import LossBatches
+from nnlo.loop.diagnostics.shard_scores import UNCOMBINED
 from nnlo.loop.handover import MicroStep, Stage
 from nnlo.loop.objects import list_parameters
 from nnlo.loop.roles.setup import LoopRoles
@@ -166,6 +167,8 @@ class Stepping(ABC):
             )
         self._collectives.warnings.check_backward()
         batches = self.state.iterators.select(batch, samples)._replace(is_summed=reduction == "sum")
+        if self.state.shard_scores.is_waiting:
+            self._check_scores(batches)
         is_plain = samples is None and differentiate is None and keywords.get("gradient") is None
         if self.divides_batches and is_plain and not batches.is_summed:
             batches = batches._replace(reads_terms=True, is_zipped=batch is None and len(batches.new) > 1)
@@ -191,6 +194,13 @@ class Stepping(ABC):
         if is_first or (batches.weight and not is_evaluated_again):
             recorded = self._read_loss(loss.detach(), micro_step)
             micro_step.loss = recorded if micro_step.loss is None else micro_step.loss + recorded
+
+    def _check_scores(self, batches: LossBatches) -> None:
+        """Refuse to train on after an uncombined evaluation. In other modes, each worker has a model of its own."""
+        if self.state.shard_scores.take(batches):
+            if self.is_lockstep and not self._progress.is_halted:
+                raise OptionsError(UNCOMBINED)
+            self._progress.warnings.warn(UNCOMBINED)
 
     def _read_loss(self, loss: Tensor, micro_step: MicroStep) -> Any:
         """Return the last loss as the history is to record it, without the factor of a GradScaler."""
@@ -246,6 +256,7 @@ class Stepping(ABC):
             return None
         if self.handover.stage is Stage.SETUP:
             self._watch(self.trainable)  # those that were lazy
+        self.state.objects.replacements.note_step(optimizer, self._progress.policy.moment)
         closure = args[0] if args else kwargs.get("closure")
         if self._has_foreign_gradients and closure is None:
             refuse(OWN_BACKWARD)

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
+import numpy as np
 from torch import Tensor
 
 from nnlo.errors import OptionsError
@@ -19,6 +20,7 @@ from nnlo.loop.collectives import Collectives
 from nnlo.loop.data.iterators import LossBatches
 from nnlo.loop.roles.averaging import GradientMean
 from nnlo.loop.roles.step_rendezvous import RECORD, Call, StepRendezvous
+from nnlo.loop.stepping.part_weights import PartWeights, WeightWatch
 from nnlo.model.global_batch.divisors import HIDDEN, IN_DOUBT, is_single_mean
 from nnlo.model.global_batch.terms import nodes
 from nnlo.model.global_batch.terms.form import Form
@@ -26,6 +28,7 @@ from nnlo.model.global_batch.terms.nonlinear import read_witness
 from nnlo.model.global_batch.terms.reading import read_form
 from nnlo.model.global_batch.terms.shares import LossSummary, PartLosses, Plan, Summariser, find_shares, make_summands
 from nnlo.model.global_batch.terms.weighing import weigh_terms
+from nnlo.tensors.rows import Bytes
 
 _NONLINEAR = (
     "run.backward(): the loss is not linear in a mean or a sum over samples, as RMSE and Dice are not, so the workers' "
@@ -54,6 +57,8 @@ class LoopTerms:
         self._collectives = collectives
         self._summarise = Summariser()
         self._steps: Counter[int] = Counter()  # with each form
+        self._watch = WeightWatch()
+        self._batch_size = 0
         self._form: Form | None = None
         self._refusal = ""
 
@@ -71,10 +76,17 @@ class LoopTerms:
             term.is_count = True
         if not (mean.adds_on_device and not loss.is_cpu):
             form.read_devices()
-        own = self._summarise(form, batches.weight, form.samples, self._read_witness(form))
+        looks = self._is_look_due(form)
+        own = self._summarise(form, batches.weight, form.samples, read_witness(form) if looks else math.nan)
+        workers = self._collectives.driver.worker.world_size
+        weights = (
+            self._watch.read(form, looks, self._find_batch_size(batches, workers), workers)
+            if workers > 1
+            else PartWeights()
+        )
         is_unclear = is_zipped and _is_unclear(form, batches)
-        compare = partial(self._compare, rendezvous, mean, loss, own, is_unclear)
-        if _is_simple(form, own) and not is_zipped and math.isnan(own.witness):
+        compare = partial(self._compare, rendezvous, mean, loss, own, weights, is_unclear)
+        if _is_simple(form, own) and not (is_zipped or weights.needs_comparison) and math.isnan(own.witness):
             rendezvous.join_terms = partial(compare, is_late=True)
             by_samples = None if has_gathered else math.nan  # which saves a collective; see `GradientMean.foresee`
             return loss, 0.0 if own.is_blank else next(iter(own.divisors), by_samples)
@@ -91,11 +103,18 @@ class LoopTerms:
         if refusal:
             raise OptionsError(refusal)
 
-    def _read_witness(self, form: Form) -> float:
-        """Look for nonlinear operations in the steps 1, 2, 4, 8 and so on of each form."""
+    def _is_look_due(self, form: Form) -> bool:
+        """Nonlinear operations and weights are looked for in the steps 1, 2, 4, 8 and so on of each form."""
         signature = form.signature
         self._steps[signature] += 1
-        return read_witness(form) if form.samples and self._steps[signature].bit_count() == 1 else math.nan
+        return bool(form.samples) and self._steps[signature].bit_count() == 1
+
+    def _find_batch_size(self, batches: LossBatches, workers: int) -> int:
+        """Return the size of a full global batch; 0 if this part has an equal share of its batch."""
+        batch = next(iter(batches.new.values()), None)
+        samples = round(batch.samples * workers / batch.share) if batch and batch.share else 0
+        self._batch_size = max(self._batch_size, samples, self._collectives.state.iterators.drawn_size)
+        return 0 if batches.samples * workers == (samples or self._batch_size) else self._batch_size
 
     async def _compare(
         self,
@@ -103,6 +122,7 @@ class LoopTerms:
         mean: GradientMean,
         loss: Tensor,
         own: LossSummary,
+        weights: PartWeights,
         is_unclear: bool,
         is_late: bool = False,
     ) -> tuple[Callable[[Tensor, Form], Tensor] | None, float | None]:
@@ -111,10 +131,12 @@ class LoopTerms:
         A worker `is_late` if its own loss has needed no comparison. It keeps the divisor that it has chosen.
         """
         while True:
-            rows = await rendezvous.meet(Call.TERMS, record=[is_late, is_unclear], message=[own.encode()])
+            message = [np.array(weights, np.float64).view(np.uint8), own.encode()]
+            rows = await rendezvous.meet(Call.TERMS, record=[is_late, is_unclear], message=message)
             if rendezvous.is_aborted:
                 return None, None
-            summaries = list(map(LossSummary.decode, await rendezvous.receive()))
+            parts = list(map(_decode, await rendezvous.receive()))
+            summaries = [summary for summary, _ in parts]
             comparison = PartLosses([part for part in summaries if part.samples])
             if not comparison.needs_reading:
                 break
@@ -128,6 +150,8 @@ class LoopTerms:
             self._refusal = _REFUSALS[plan]
         elif plan is Plan.DIFFERENT and not all(map(_follows_samples, comparison.filled)):
             self._refusal = _DIFFERENT
+        elif plan in (Plan.KEEP, Plan.BY_DIVISORS) and len(comparison.filled) > 1:
+            self._refusal = self._watch.find_fault([part for part in parts if not part[0].is_blank])
         by_samples = math.nan if any(are_late) else None
         if plan is not Plan.BY_DIVISORS or self._refusal:
             return None, by_samples
@@ -143,6 +167,11 @@ class LoopTerms:
         else:
             shares = comparison.find_shares(own)
         return partial(weigh_terms, factors=shares / sample_share, comparison=comparison), by_samples
+
+
+def _decode(message: Bytes) -> tuple[LossSummary, PartWeights]:
+    start = 8 * len(PartWeights._fields)
+    return LossSummary.decode(message[start:]), PartWeights._make(message[:start].view(np.float64).tolist())
 
 
 def _is_simple(form: Form, own: LossSummary) -> bool:

@@ -20,6 +20,7 @@ from nnlo.adapter import adapter_of
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.logs import warn_once
 from nnlo.model.global_batch.step_group import StepGroup
+from nnlo.model.global_batch.terms.nodes import is_custom
 from nnlo.model.sync_norm.statistics import LayerSums, batch_norm
 from nnlo.torch_compat import is_compiler_error, is_exporting, outside_compiler
 
@@ -135,12 +136,21 @@ class SyncForward:
             return self.__wrapped__(*arguments, **keywords)
         with without_process_group(self._layer), _GlobalStatistics(self._group, self._number) as mode:
             output = self.__wrapped__(*arguments, **keywords)
-        if self._warns and not mode.has_seen_call:
-            warn_once(
-                f"{type(self._layer).__name__} does not call F.batch_norm, so nnlo cannot give it the statistics of "
-                "all workers: call that function, or compute them from nnlo.gather(x)"
-            )
+        if not mode.has_seen_call:
+            has_hidden_code = isinstance(output, Tensor) and output.grad_fn and is_custom(output.grad_fn.name())
+            self._report_own_code(mode.has_reduced or bool(has_hidden_code))
         return output
+
+    def _report_own_code(self, has_statistics: bool) -> None:
+        """Deal with a layer that has not called `F.batch_norm`. If it `has_statistics`, they may be its part's."""
+        if self._warns:
+            warn_once(self._describe_own_code())
+
+    def _describe_own_code(self) -> str:
+        return (
+            f"{type(self._layer).__name__} does not call F.batch_norm, so nnlo cannot give it the statistics of "
+            "all workers: call that function, or compute them from nnlo.gather(x)"
+        )
 
 
 def _read_plain_state(layer: nn.Module) -> dict[str, Any]:
@@ -174,13 +184,16 @@ class _GlobalStatistics(TorchFunctionMode):
         self._group = group
         self._number = number
         self.has_seen_call = False
+        self.has_reduced = False  # whether an operation has taken statistics over more than a single sample
 
     def __torch_function__(
         self, function: Any, types: Any, arguments: Sequence[Any] = (), keywords: Mapping[str, Any] | None = None
     ) -> Any:
         keywords = keywords or {}
         if function not in _ARGUMENT_NAMES:
-            return function(*arguments, **keywords)
+            result = function(*arguments, **keywords)
+            self.has_reduced |= _reduces_samples(function, arguments, result)
+            return result
         self.has_seen_call = True
         given = dict(zip(_ARGUMENT_NAMES[function], arguments, strict=False), **keywords)
         if not given["training"]:
@@ -190,6 +203,15 @@ class _GlobalStatistics(TorchFunctionMode):
         return batch_norm(sums, *(given[name] for name in names))
 
 
+def _reduces_samples(function: Any, arguments: Sequence[Any], result: Any) -> bool:
+    name = getattr(function, "__name__", "")
+    if name not in _REDUCTIONS or not (arguments and isinstance(arguments[0], Tensor) and arguments[0].dim() > 1):
+        return "batch_norm" in name
+    first = result[0] if isinstance(result, tuple) else result
+    return bool(first.shape[:1] != arguments[0].shape[:1] or first.dim() == 1)
+
+
+_REDUCTIONS = {"mean", "sum", "var", "std", "var_mean", "std_mean", "norm", "linalg_vector_norm", "median", "amax"}
 _ARGUMENT_NAMES: dict[Any, tuple[str, ...]] = {
     F.batch_norm: ("input", "running_mean", "running_var", "weight", "bias", "training", "momentum", "eps"),
     torch.batch_norm: ("input", "weight", "bias", "running_mean", "running_var", "training", "momentum", "eps"),

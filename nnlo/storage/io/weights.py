@@ -163,8 +163,13 @@ def write_state_dict(paths: WeightFiles, state: Mapping[str, Any]) -> None:
 
 def write_pt(path: Path, state: Mapping[str, Any]) -> None:
     """Write a result of `copy_state_dict` for `torch.load`. Raises WriteError."""
+    write_object(path, _unpickle_entries(state))
+
+
+def write_object(path: Path, value: object) -> None:
+    """Replace a file atomically with what `torch.save` makes of `value`. Raises WriteError."""
     with atomic_write(path) as temporary, open(temporary, "wb") as file, _catch_disk_errors():
-        torch.save(_unpickle_entries(state), file)
+        torch.save(value, file)
 
 
 def save_safetensors(state: Mapping[str, Any], path: Path) -> None:

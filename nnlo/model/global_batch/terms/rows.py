@@ -84,7 +84,7 @@ def is_masked_out(start: Any) -> bool:
         if (node, output) in seen or 0 in read_output_shape(node, output):
             continue
         seen.add((node, output))
-        mask = _read_mask(node)
+        mask = read_mask(node)
         if mask is not None and not mask.any():
             continue
         name = node.name()
@@ -108,7 +108,7 @@ def _counts_all_rows(node: Any, count: float, samples: int, history: CountHistor
     rows = nodes.list_reduced_axes(node)[0][:1] if node.name() != nodes.POWER else ()
     if count == 1 and rows == (1,) and samples > 1:
         return True
-    for mask in map(_read_mask, nodes.list_last_nodes(node)):
+    for mask in map(read_mask, nodes.list_last_nodes(node)):
         if mask is None or mask.shape[:1] not in (rows, (samples,)) or not mask.dim():
             continue
         may_be_chance = count == 1 and history.has_other_weights and mask.count_nonzero() > 1
@@ -119,7 +119,7 @@ def _counts_all_rows(node: Any, count: float, samples: int, history: CountHistor
     return False
 
 
-def _read_mask(node: Any) -> Tensor | None:
+def read_mask(node: Any) -> Tensor | None:
     """The constant by which a node selects or weights the elements that have a gradient, if it has one."""
     name = node.name()
     has_gradients = [operand is not None for operand, _ in node.next_functions]

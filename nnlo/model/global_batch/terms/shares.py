@@ -143,10 +143,10 @@ class Summariser:
             return LossSummary(form.samples, weight, rows, -1)
         form.read_checkpoint()
         layout = form.layout
-        repeats = 0.0 if layout in self._fixed_layouts else _count_repeats(form)
+        repeats = 0.0 if layout in self._fixed_layouts else count_repeats(form)
         if not repeats:
             self._fixed_layouts.add(layout)
-        columns = [_mix(term.columns) / form.samples for term in form.terms if term.columns is not None]
+        columns = [mix_elements(term.columns) / form.samples for term in form.terms if term.columns is not None]
         histories = (self._histories[layout, place] for place in count())
         follows_samples, has_piece = inspect_pieces(form)
         self._has_followed_samples &= follows_samples
@@ -185,13 +185,13 @@ def list_numbers(form: Form, histories: Iterator[CountHistory] | None = None) ->
     return numbers
 
 
-def _mix(values: Tensor) -> float:
+def mix_elements(values: Tensor) -> float:
     """A sum that changes if the elements change places."""
     values = values.flatten().cpu().double()
     return float(values @ torch.arange(2, 2 + len(values), dtype=torch.float64, device="cpu").sqrt())
 
 
-def _count_repeats(form: Form) -> float:
+def count_repeats(form: Form) -> float:
     """The terms of one kind per sample that the loss averages, as `sum(losses) / len(x)` does; 0 if there are none."""
     averaged = [
         term
@@ -266,7 +266,7 @@ class PartLosses:
         correspond = all(part.layout == first.layout for part in filled)
         if all(part.repeats for part in filled) and not (correspond and max(part.repeats for part in filled) < 1):
             return Plan.BY_SAMPLES
-        if _differ([part.witness for part in filled]):
+        if differ([part.witness for part in filled]):
             return Plan.NONLINEAR
         if self.is_in_doubt(Suspicion.IF_MEAN):
             return Plan.IN_DOUBT
@@ -275,7 +275,7 @@ class PartLosses:
             return Plan.BY_SAMPLES
         if not correspond:
             return Plan.DIFFERENT
-        if _differ([part.columns for part in filled]) and all(part.divisors == first.divisors for part in filled):
+        if differ([part.columns for part in filled]) and all(part.divisors == first.divisors for part in filled):
             return Plan.DIFFERENT
         if not first.divisors:
             return Plan.KEEP
@@ -302,7 +302,7 @@ class PartLosses:
                 counts = [part.counts[index] for part in filled]
                 are_equal = len(set(counts)) == 1
                 ratios = [one / part.samples for one, part in zip(counts, filled, strict=True)]
-                if suspicion >= least if are_equal else _differ(ratios):
+                if suspicion >= least if are_equal else differ(ratios):
                     return True
         return False
 
@@ -340,7 +340,7 @@ class PartLosses:
         return bool(total) == bool(scale) and are_near
 
 
-def _differ(values: Sequence[float]) -> bool:
+def differ(values: Sequence[float]) -> bool:
     """Whether all parts have a value, and these are not equal."""
     return not any(map(math.isnan, values)) and not math.isclose(min(values), max(values), rel_tol=_WITNESS_TOLERANCE)
 
