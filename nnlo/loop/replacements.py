@@ -59,7 +59,8 @@ class Replacements:
             return True
         numbers = [int(one.rpartition(" ")[2]) for one in (*saved, moment) if one[-1].isdigit()]
         is_periodic = len(numbers) == 3 and len({later - earlier for earlier, later in pairwise(numbers)}) == 1
-        return not is_periodic and self._prepared[name][moment] == [*saved.values()][-1]
+        *earlier, last = saved.values()
+        return self._prepared[name][moment] == last and not (is_periodic and earlier == [last])
 
     def state_dict(self, first_optimizers: Sequence[Optimizer]) -> Tree:
         """Empty if the loop has prepared no optimizer during the training. The keys are part of the file format."""

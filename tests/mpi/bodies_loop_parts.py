@@ -303,6 +303,6 @@ def body_save_writes_any_object(comm):
         other = network()
         run.load(other, folder / "last.safetensors")
         assert_close(other.state_dict(), state)
-        with pytest.raises(nnlo.errors.NnloError, match="give a .pt file"):
+        with pytest.raises(nnlo.errors.NnloError, match=r"give a \.pt file"):
             run.save({"epoch": 1}, folder / "other.safetensors")
         assert sorted(path.name for path in folder.iterdir()) == ["last.pt", "last.safetensors"]

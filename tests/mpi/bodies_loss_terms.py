@@ -30,6 +30,7 @@ from tests.support.loss_terms import (
     look,
     make_loader,
     make_sparse_loader,
+    mean_with_signed_weights,
     train_plainly,
 )
 
@@ -139,6 +140,10 @@ def body_a_masked_mean_with_one_row_is_not_in_doubt(comm):
         with running(comm, split_batches=True) as run:
             train(run, step, model, make_sparse_loader())
         assert float((as_vector(model) - train_plainly(step, loader=make_sparse_loader())[0]).abs().max()) < 1e-11, name
+
+
+def body_weights_whose_sum_is_negative_in_a_part_are_refused(comm):
+    assert_refused(comm, lambda run: train(run, as_step(mean_with_signed_weights), Heads()), "less than 0")
 
 
 def body_a_masked_sum_in_the_place_of_a_mean_is_refused(comm):

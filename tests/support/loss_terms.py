@@ -222,8 +222,11 @@ OF_ONE_ROW = {
     "labels": lambda v: F.cross_entropy(v.output, v.labels, reduction="sum") / v.known.sum().clamp(min=1),
     "weighted": lambda v: (v.errors * (v.mask * v.weights[:, None])).sum() / v.known.sum().clamp(min=1),
     "small weights": lambda v: (v.errors.sum(1) * (v.weights / 50)).sum() / (v.weights / 50).sum(),
-    "signed weights": lambda v: (v.errors.sum(1) * (v.weights - 0.7)).sum() / (v.weights - 0.7).sum(),
 }
+
+
+def mean_with_signed_weights(v):
+    return (v.errors.sum(1) * (v.weights - 0.7)).sum() / (v.weights - 0.7).sum()
 
 
 def make_sparse_loader():

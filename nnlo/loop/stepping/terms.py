@@ -43,6 +43,10 @@ _ZIPPED = (
     "run.backward(): the batches of two loaders are divided unequally among the workers, and nnlo cannot tell which of "
     "them a term of the loss belongs to: give each loss its own run.backward(loss, batch=batch)"
 )
+_NEGATIVE = (
+    "run.backward(): the loss is a mean whose weights add up to less than 0 on some worker: compute it from "
+    "output, labels = nnlo.gather((output, labels))"
+)
 _REFUSALS = {
     Plan.NONLINEAR: _NONLINEAR,
     Plan.IN_DOUBT: f"run.backward(): the workers' parts may not give the gradient of the batch, since {IN_DOUBT}",
@@ -148,6 +152,8 @@ class LoopTerms:
             self._refusal = _ZIPPED
         elif plan in _REFUSALS:
             self._refusal = _REFUSALS[plan]
+        elif any(are_late) and any(divisor < 0 for part in comparison.parts for divisor in part.divisors):
+            self._refusal = _NEGATIVE
         elif plan is Plan.DIFFERENT and not all(map(_follows_samples, comparison.filled)):
             self._refusal = _DIFFERENT
         elif plan in (Plan.KEEP, Plan.BY_DIVISORS) and len(comparison.filled) > 1:
@@ -182,7 +188,12 @@ def _is_simple(form: Form, own: LossSummary) -> bool:
         return False
     if not form.counted or not form.samples:  # a masked sum may stand in for the masked mean of other parts
         return not (form.samples and any(term.masks and term.name in nodes.SUMS for term in form.terms))
-    return is_single_mean(form) and not own.needs_device and bool(own.divisors[0] or not own.may_count_samples[0])
+    return is_single_mean(form) and not own.needs_device and _can_weigh(own)
+
+
+def _can_weigh(own: LossSummary) -> bool:
+    """Whether the divisor of a single mean can be the weight of its gradient."""
+    return own.divisors[0] > 0 or (own.divisors[0] == 0 and not own.may_count_samples[0])
 
 
 def _match_divisor(comparison: PartLosses, own: LossSummary, decided: list[LossSummary]) -> float:

@@ -27,6 +27,7 @@ from tests.support.loss_terms import (
     look,
     make_loader,
     make_sparse_loader,
+    mean_with_signed_weights,
     train_plainly,
 )
 
@@ -62,6 +63,10 @@ def test_a_masked_mean_with_one_row_stays_divided(name):
 
     assert not assert_as_plain(step, make_sparse_loader(), gather_loss=False)
     assert max(sizes) < 8
+
+
+def test_weights_may_have_a_negative_sum_in_a_part():
+    assert not assert_as_plain(as_step(mean_with_signed_weights), make_loader())
 
 
 def test_weights_that_cancel_in_a_part_still_count():

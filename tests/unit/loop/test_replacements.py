@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import nnlo
-from nnlo.errors import OptionsError, Preempted
+from nnlo.errors import OptionsError
 from tests.support.loops import assert_same, batches, network, take_step
 
 EPOCHS = 6
@@ -49,7 +49,7 @@ SCHEDULES = {
 
 
 def resume(folder, choose_rate, stop, **options):
-    with pytest.raises(Preempted):
+    with pytest.raises(SystemExit, match="85"):
         train(folder, choose_rate, stop, **options)
     return train(folder, choose_rate, **options)
 
@@ -57,7 +57,7 @@ def resume(folder, choose_rate, stop, **options):
 @pytest.mark.parametrize(
     ("name", "stop"),
     [
-        *((name, stop) for name in ("once", "twice", "in each epoch") for stop in (12, 14, 19, 22)),
+        *((name, stop) for name in ("once", "twice", "in each epoch") for stop in (12, 14, 19, 22, 24)),
         ("twice with a gap", 17),
         ("every other epoch", 19),
     ],
@@ -68,7 +68,7 @@ def test_an_optimizer_that_is_prepared_again_gets_its_state(name, stop, tmp_path
 
 @pytest.mark.parametrize("stop", [12, 14])
 def test_going_back_to_the_first_optimizer_is_refused(stop, tmp_path):
-    with pytest.raises(OptionsError, match="replaced its optimizer by the SGD of epoch 1.*prepare the new one again"):
+    with pytest.raises(OptionsError, match=r"replaced its optimizer by the SGD of epoch 1.*prepare the new one again"):
         resume(tmp_path, lambda epoch, last: 0.1 if epoch == 1 else None, stop)
 
 
