@@ -54,7 +54,7 @@ def test_further_epochs_without_corrupt_samples_collate_only_their_parts(form: s
         nnlo.fit(build_model(), loader, step=compute_loss, comm=VirtualWorld(3), epochs=epochs, verbose=False)
         return len(calls)
 
-    assert count_calls(3) - count_calls(2) == 5 * 2  # the epoch 2 begins with a trial
+    assert count_calls(11) - count_calls(10) == 5 * 2  # the first ten epochs begin with a trial
 
 
 def test_a_choice_among_the_samples_of_a_later_batch_is_refused() -> None:

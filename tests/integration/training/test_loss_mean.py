@@ -142,7 +142,7 @@ def pool(model, graphs):
         (Graphs, lambda *rows: masked(*rows).sqrt(), True),
         (MovableGraphs, masked, False),
         (MovableGraphs, mse, False),
-        (lambda samples: MovableGraphs(samples, noise=1.0), mse, False),
+        (lambda samples: MovableGraphs(samples, noise=1.0), mse, True),
         (MovableGraphs, lambda *rows: masked(*nnlo.gather(rows)), False),
     ],
     ids=["graphs", "opaque", "masked", "mean", "random collation", "cure"],
@@ -153,7 +153,8 @@ def test_the_parts_of_a_graph_batch_are_collated_from_samples(collate, loss, is_
     model = copy.deepcopy(plain)
     options = {"epochs": 1, "optimizer": "sgd", "lr": 0.1, "split_batches": True, "verbose": False}
     nnlo.fit(model, loader, step=lambda net, graphs: loss(*pool(net, graphs)), comm=VirtualWorld(4), **options)
-    assert caplog.text.count(WHOLE) == caplog.text.count("nnlo.gather") == is_warned
+    cure = "nnlo.gather" if isinstance(collate, type) else "__getitem__"
+    assert caplog.text.count(WHOLE) == caplog.text.count(cure) == is_warned
     if collate is MovableGraphs:
         loss(*pool(plain, next(iter(loader)))).backward()
         assert torch.allclose(model.weight, plain.weight - 0.1 * plain.weight.grad, atol=1e-6)
