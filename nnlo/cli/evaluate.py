@@ -4,14 +4,22 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any
+
+from torch.utils.data import DataLoader
 
 from nnlo.checkpoint.take_over import earlier_fingerprint
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import broadcast_result
+from nnlo.data.arrays.dataset import holds_arrays
+from nnlo.data.datasets.keys import SampleKeys
+from nnlo.data.datasets.order_digest import fingerprint
+from nnlo.data.sources import list_own_files, names_files, open_data
+from nnlo.errors import OptionsError
 from nnlo.logs import LOG, announce
 from nnlo.manager import MPIManager
+from nnlo.manager.provenance import fingerprint_data
 from nnlo.model.scores.trained_loss import LossKind, TrainedLoss
 from nnlo.model.weight_files import read_provenance
 from nnlo.options import build_options
@@ -20,11 +28,14 @@ from nnlo.resolve.evaluation import require_class_labels
 from nnlo.resolve.held_out import HeldOutFiles
 from nnlo.resolve.option_set import Values
 from nnlo.resolve.stored_model import StoredModel
+from nnlo.runtime.rng import RngState
 from nnlo.storage.io.export import list_export_files
 from nnlo.storage.io.files import check_writable, write_history
 from nnlo.text.formatting import format_metric_short
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.weights import FROM_CHECKPOINT, WeightsArguments
+from nnlo.training.seeds import SeedPurpose, seed_construction
+from nnlo.validation.data import read_stored_provenance
 
 
 def format_metrics(metrics: Mapping[str, float], prefix: str = "") -> str:
@@ -67,6 +78,46 @@ def _read_stored_options(user_options: Values) -> dict[str, Any]:
     return options
 
 
+def _require_known_split(manager: MPIManager, builder: StoredModel, user_options: Values) -> None:
+    """Raises OptionsError on all ranks if the scored samples depend on a seed that is neither stored nor given."""
+
+    def find_random_split() -> str:
+        if "seed" in user_options or "seed" in _read_stored_options(user_options):
+            return ""
+        if manager.job.config.train_split is not None:
+            return "" if "split" in (read_stored_provenance(builder) or {}) else "--train-split"
+        source = builder.source
+        names_data = user_options.keys() & {"val_data", "data"} or scores_only_test_data(user_options)
+        if names_data or "datasets" not in vars(source):  # get_datasets() has not been called
+            return ""
+        with RngState():
+            seed_construction(manager.job.seed + 1, SeedPurpose.SPLIT)
+            again = replace(source).datasets[1]
+        return "get_datasets()" if _describe_samples(again) != _describe_samples(source.datasets[1]) else ""
+
+    if splitter := broadcast_result(find_random_split):
+        manager.close()  # so that the error ends all ranks alike
+        raise OptionsError(
+            f"--evaluate: {splitter} gives other validation samples with another seed, and the weights store none, so "
+            "samples that were trained on may be scored: give the --seed of their training, or name --val-data"
+        )
+
+
+def _describe_samples(given: Any) -> object:
+    """What tells a set of validation data from other samples of the same source."""
+    if given is None or names_files(given) or list_own_files(given):
+        return list_own_files(given) or given
+    if holds_arrays(given):
+        return fingerprint(given)
+    if isinstance(given, DataLoader):
+        return sorted(map(int, getattr(given.sampler, "indices", ()))), _describe_samples(given.dataset)
+    data = open_data(given, SampleKeys())
+    try:
+        return fingerprint_data(data)
+    finally:
+        data.close_files()
+
+
 def evaluate(manager: MPIManager, user_options: Values, test_files: HeldOutFiles | None) -> None:
     """Print the loss and the metrics of saved weights, and write the files that the user has asked for."""
     files = manager.files
@@ -79,6 +130,7 @@ def evaluate(manager: MPIManager, user_options: Values, test_files: HeldOutFiles
         subject = f"--output {files.folder}"
         advice = "give another --trial-name"
         broadcast_result(lambda: check_writable(files.folder, paths, files.overwrite, subject, advice))
+    _require_known_split(manager, builder, user_options)
     if "loss" not in user_options:
         _take_trained_loss(manager, user_options)
     metrics = manager.evaluate_and_export()

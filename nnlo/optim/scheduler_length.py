@@ -21,6 +21,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import pairwise
 from typing import Any
 
 from torch.optim import lr_scheduler
@@ -35,6 +36,8 @@ _LENGTH_ARGUMENTS: dict[type[lr_scheduler.LRScheduler], str] = {
 }
 #: A longer warm-up that outlasts the run is unlikely to count epochs.
 _LONGEST_EPOCH_WARM_UP = 40
+#: A function that rises for longer than this and the run is no warm-up.
+_LONGEST_WARM_UP = 100_000
 #: A longer schedule is unlikely to count epochs.
 _MOST_EPOCHS = 300
 #: A `LambdaLR` has ended if its factor has fallen to this share of the factor in the middle of the run.
@@ -167,11 +170,25 @@ def find_interval(scheduler: Any, run: RunLength) -> str | None:
     # A schedule counts epochs if it is shorter than one epoch's steps, or by ratio nearer to the epochs than the steps.
     if length and length.start + length.value >= max(run.steps // run.epochs, math.sqrt(run.epochs * run.steps)):
         raise UnclearInterval(str(length))
-    ramps = [part for part in parts if isinstance(part, lr_scheduler.LinearLR)]
-    warm_up = max((ramp.total_iters for ramp in ramps if ramp.end_factor > ramp.start_factor), default=0)
+    warm_up = max(_measure_warm_up(part, scheduler, run) for part in parts)
     if warm_up > max(run.epochs, _LONGEST_EPOCH_WARM_UP):
         raise UnclearInterval(f"the scheduler's warm-up takes {warm_up} steps")
     return None
+
+
+def _measure_warm_up(part: Any, scheduler: Any, run: RunLength) -> int:
+    """For how many of its own steps a `part` of the scheduler raises the rate at first; 0 if it never stops."""
+    if isinstance(part, lr_scheduler.LinearLR):
+        return int(part.total_iters) if part.end_factor > part.start_factor else 0
+    if not isinstance(part, lr_scheduler.LambdaLR):
+        return 0
+    end = min(vars(scheduler).get("_milestones", ()), default=0)  # of a `SequentialLR`, whose lambda need not stop
+    with suppress(Exception):  # a function for epochs need not be defined so far
+        factors = map(part.lr_lambdas[0], range(1, max(run.batches, _LONGEST_WARM_UP)))  # 0 may count as 1
+        for count, (factor, following) in enumerate(pairwise(factors), 1):
+            if following <= factor or count == end:
+                return count
+    return 0
 
 
 def starts_at_zero(scheduler: Any) -> bool:

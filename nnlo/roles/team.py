@@ -13,6 +13,7 @@ from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.comm.torch_group import TorchGroup, create_torch_group, find_obstacle
 from nnlo.comm.unasked_group import TEAMS_ADVICE
+from nnlo.data.datasets.wrappers import fork_templates
 from nnlo.errors import OptionsError, PeerLost
 from nnlo.tensors.placement import HOST
 from nnlo.topology import Node, Role
@@ -72,6 +73,8 @@ async def _form_torch_group(
         is_first_team = job.topology.nodes[transport.rank].worker == 1  # each has a group, and the job warns once
         warning = TEAMS_ADVICE.after_use if is_first_team else ""
         timeout = job.config.start_timeout
+        if group:
+            fork_templates(job.data, job.val_data)
         try:
             return await create_torch_group(transport, group, backend, device, timeout, warning=warning)
         except OptionsError as error:

@@ -194,7 +194,7 @@ async def find_training_split(transport: Transport, job: JobPlan) -> dict[str, A
 
     def read() -> Provenance | None:
         resumed = earlier_fingerprint(job.config.checkpoints.source, None) or {}
-        return resumed.get("provenance") or _read_stored(job) or job.request.model_provenance
+        return resumed.get("provenance") or read_stored_provenance(job.builder) or job.request.model_provenance
 
     return {} if job.kind.is_loop else await keep_split(transport, read)
 
@@ -211,7 +211,7 @@ async def plan_stored_split(
     """
 
     def read() -> Provenance | None:
-        provenance = _read_stored(job) if given is None else get_provenance(given)
+        provenance = read_stored_provenance(job.builder) if given is None else get_provenance(given)
         if given is None and provenance is not None and "split" not in provenance:
             LOG.warning(
                 "--train-split: the weights do not store their split, so samples that were trained on are scored "
@@ -231,9 +231,10 @@ async def plan_stored_split(
     return job, plan
 
 
-def _read_stored(job: JobPlan) -> Provenance | None:
-    if not isinstance(job.builder, ModelPytorch):
+def read_stored_provenance(builder: object) -> Provenance | None:
+    """That of the weights which a builder loads; None if it loads none."""
+    if not isinstance(builder, ModelPytorch):
         return None
-    stored = job.builder.read_provenance()
-    model_file = job.builder.source.weights_file
+    stored = builder.read_provenance()
+    model_file = builder.source.weights_file
     return read_provenance(model_file) if stored is None and model_file else stored

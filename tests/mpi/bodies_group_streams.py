@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import random
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -106,3 +108,12 @@ def body_a_stream_that_fails_in_the_group_is_refused_with_the_cures(comm, name, 
     with pytest.raises(OptionsError, match=message):
         train(comm, "torch", *data)
     assert not dist.is_initialized()
+
+
+def body_the_rank_does_not_fork_once_the_group_exists(comm):
+    in_group = []
+    fork = os.fork
+    loaders = (DataLoader(CountingShards(), 6, num_workers=1), DataLoader(CountingStream(), 6, num_workers=1))
+    with mock.patch("os.fork", lambda: in_group.append(dist.is_initialized()) or fork()):
+        train(comm, "torch", *loaders, split_batches=False, mode="allreduce", master_trains=True)
+    assert in_group == [False, False]

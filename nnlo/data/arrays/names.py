@@ -6,8 +6,8 @@ A resumed run is told if a coordinate has the same values in another order, is s
 Other numbers in the same direction are no difference, nor is another name for the samples' dimension.
 
 If your own `load_data`, or a function from a model file's `get_features()` or `get_labels()`, transforms an array, nnlo
-compares the names as they are stored. Files that are read alike are refused if they have the same dimensions in
-different orders: only a `load_data` could tell them apart.
+compares the names as they are stored. Files that are read alike are refused if they have the same dimensions, or
+the same values of a coordinate, in different orders: only a `load_data` could tell them apart.
 
 The same columns in another order are read in the order of the training: by a validation, an evaluation, a prediction,
 and a further training of the model. This holds for tables, for the columns that an option picks, for the blocks of a
@@ -165,13 +165,18 @@ def find_difference(names: DataNames, known: DataNames, subject: str, source: st
 
 
 def find_transposed(files: Sequence[tuple[str, DataNames]], known: DataNames, source: str) -> str:
-    """The message for the first file that has the `known` dimensions in another order; empty if there is none."""
+    """The message for the first file with the `known` dimensions or coordinates in another order; or empty."""
     for file, names in files:
         for key, own in names.items():
             dimensions, wanted = own.get("dimensions", []), known.get(key, {}).get("dimensions", [])
             if all(dimensions + wanted) and _is_transposed(dimensions, wanted):
                 finding = f"{file}: the dimensions are {_list(dimensions)}, but {_list(wanted)} in {source}"
                 return f"{finding}: store them in one order, or transpose them in the load_data() of an H5Data"
+            for name, coordinate in own.get("coordinates", {}).items():
+                other = known.get(key, {}).get("coordinates", {}).get(name, coordinate)
+                if coordinate["digest"] != other["digest"] and coordinate["sorted_digest"] == other["sorted_digest"]:
+                    finding = f"{file}: the values of {name} are {coordinate['text']}, but {other['text']} in {source}"
+                    return f"{finding}: store them in one order, or sort them in the load_data() of an H5Data"
     return ""
 
 

@@ -31,11 +31,11 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from multiprocessing import popen_fork
 from multiprocessing.connection import Connection, Pipe
-from multiprocessing.reduction import recv_handle
 from multiprocessing.util import Finalize
 from typing import Any
 from weakref import WeakSet
 
+import torch.distributed as dist
 from torch.utils.data import DataLoader, Dataset
 
 from nnlo.data.datasets import transfer
@@ -92,6 +92,7 @@ class LoaderProcesses:
         method = (loader.multiprocessing_context or multiprocessing).get_start_method(allow_none=True)
         self._forks = method == "fork" or (method is None and sys.platform == "linux")
         self._lock = threading.RLock()
+        self._group: tuple[int, int] | None = None
         self._forget()
 
     def _forget(self) -> None:
@@ -144,14 +145,21 @@ class LoaderProcesses:
     def _start_pass(self, seed: int, processes: int, epochs: tuple[EpochStart, ...]) -> LoaderPass:
         seed %= 2**31  # numpy.random.seed takes only 32 bits
         setups = [
-            ProcessSetup(number, self.count, seed + number, epochs, not self.is_shared) for number in range(processes)
+            ProcessSetup(number, self.count, seed + number, epochs, not self.is_shared, self._group)
+            for number in range(processes)
         ]
         return LoaderPass(partial(self._start_processes, setups))
 
+    def start_template(self) -> None:
+        """Start the template, if the loader has processes. Call this before the rank starts threads of a library."""
+        with self._lock:
+            if self._template is None and self.count:
+                self._template = _Template(self._work if self._forks else pickle_for_process(self._work))
+
     def _start_processes(self, setups: list[ProcessSetup]) -> list[_LoaderProcess]:
         with self._lock:
-            if self._template is None:
-                self._template = _Template(self._work if self._forks else pickle_for_process(self._work))
+            self.start_template()
+            assert self._template is not None
             has_position = self._work.reader.has_position
             processes = [
                 _LoaderProcess(self._template, setup, self._timeout, self._replace_template, has_position)
@@ -172,16 +180,20 @@ class LoaderProcesses:
                 self._template = _Template(pickled, has_dataset=False)
             return self._template
 
+    def show_group(self) -> None:
+        """Have new processes see this rank's place in torch's default group, as forks of the rank would now."""
+        self._persistent = {}
+        self._group = (dist.get_rank(), dist.get_world_size()) if self._forks else None
+
     @contextmanager
-    def set_aside(self) -> Iterator[None]:
-        """Give the passes of the body a new template, so that they see the rank as it is now, and leave no trace."""
-        kept = self._template, self._epochs, self._persistent, self._trials, self._running
-        self._forget()
+    def trying_group(self) -> Iterator[None]:
+        """Give the passes of the body processes of their own, as after `show_group`."""
+        kept = self._persistent, self._group
+        self.show_group()
         try:
             yield
         finally:
-            self.close()
-            self._template, self._epochs, self._persistent, self._trials, self._running = kept
+            self._persistent, self._group = kept
 
     def close(self) -> None:
         """End the processes. A later call starts others."""
@@ -237,7 +249,7 @@ class _Template:
 
     def _fork(self, setup: ProcessSetup) -> tuple[int, Connection]:
         self._connection.send(setup)
-        return self._connection.recv(), Connection(recv_handle(self._connection))
+        return self._connection.recv(), Connection(transfer.receive_descriptor(self._connection))
 
     def kill(self, child: Future[tuple[int, Connection]]) -> int:
         """End a loader process, unless it has ended. Returns its exit code, or else that of the template."""

@@ -18,11 +18,12 @@ from contextlib import suppress
 from functools import partial
 from multiprocessing import popen_fork
 from multiprocessing.connection import Connection, Pipe
-from multiprocessing.reduction import send_handle
+from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
 import numpy.random  # noqa: F401 - NumPy loads it on first use, which each loader process would pay for
 import torch
+import torch.distributed as dist
 
 from nnlo.data.buffer import run_now
 from nnlo.data.datasets import transfer
@@ -36,6 +37,8 @@ from nnlo.torch_compat import set_worker_info
 _POLL_SECONDS = 0.2
 #: The signals that preempt a job are for the rank, which needs batches until it has saved its checkpoint.
 _IGNORED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)
+_BLOCKING = (signal.SIG_BLOCK, signal.SIG_UNBLOCK)
+_NO_BACKEND = "loader"
 
 
 class LoaderSetup(NamedTuple):
@@ -62,6 +65,7 @@ class ProcessSetup(NamedTuple):
     """A request to the template for loader process `number` of `total`.
 
     The dataset is first told the `epochs`: in the template if the request `advances_template`, else in the new process.
+    With a `group`, the process has that rank and world size in torch.distributed.
     """
 
     number: int
@@ -69,6 +73,7 @@ class ProcessSetup(NamedTuple):
     seed: int
     epochs: tuple[EpochStart, ...]
     advances_template: bool
+    group: tuple[int, int] | None = None
 
 
 def end_process(process: subprocess.Popen[bytes] | popen_fork.Popen) -> None:
@@ -136,7 +141,7 @@ def run_fork(work: LoaderSetup, ranks_end: Connection, own_end: Connection, pare
         signal.signal(ignored, signal.SIG_IGN)
     survive_time_limit()
     ranks_end.close()
-    _unshare_file_positions()
+    _reopen_files()
     _follow_parent(parent)
     with suppress(EOFError, OSError):
         _serve_forks(lambda: work, own_end, has_dataset=True)
@@ -171,7 +176,7 @@ def _serve_forks(load: Callable[[], LoaderSetup], connection: Connection, has_da
             )
             children[child.pid] = child
             connection.send(child.pid)
-            send_handle(connection, ranks_end.fileno(), os.getppid())
+            transfer.send_descriptor(connection, ranks_end.fileno())
     for child in children.values():
         child.kill()
     for child in children.values():
@@ -197,8 +202,11 @@ def _run_loader_process(
 ) -> NoReturn:
     for other in others:
         other.close()
-    _unshare_file_positions()
+    _reopen_files()
     _follow_parent(parent)
+    _let_children_end()
+    if setup.group:
+        _take_place_in_group(*setup.group)
     with suppress(EOFError, OSError):
         prepare = run_now(prepare).result
         connection.send_bytes(b"")
@@ -206,15 +214,51 @@ def _run_loader_process(
     os._exit(0)
 
 
-def _unshare_file_positions() -> None:
-    """Reopen the files that are open for reading; else a seek in one process would misplace the reads of the others."""
+def _reopen_files() -> None:
+    """Stop sharing the position of files that are open for reading, and the lock of any file, such as HDF5's.
+
+    A seek in one process would misplace the reads of the others, and a lock would outlast the script's `close`.
+    """
     for descriptor in map(int, os.listdir("/dev/fd")):
         path = f"/dev/fd/{descriptor}"
         with suppress(OSError):
-            if os.path.isfile(path) and fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY:
-                with open(path, "rb", buffering=0) as file:
+            flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
+            if os.path.isfile(path) and (flags == os.O_RDONLY or _is_locked(descriptor)):
+                with open(os.open(path, flags), "rb", buffering=0) as file:
                     file.seek(os.lseek(descriptor, 0, os.SEEK_CUR))
                     os.dup2(file.fileno(), descriptor, os.get_inheritable(descriptor))
+
+
+def _is_locked(descriptor: int) -> bool:
+    return "lock:" in Path(f"/proc/self/fdinfo/{descriptor}").read_text()
+
+
+def _let_children_end() -> None:
+    """Go on ignoring the rank's signals, but let the dataset terminate a process that it starts.
+
+    A program inherits SIG_IGN, but no handler. A fork inherits both, and gets these signals only once it has neither.
+    """
+
+    def restore_signals() -> None:
+        for number in _IGNORED_SIGNALS:
+            signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
+        unblock()
+
+    block, unblock = (partial(signal.pthread_sigmask, how, _IGNORED_SIGNALS) for how in _BLOCKING)
+    signal.set_wakeup_fd(-1)
+    for number in _IGNORED_SIGNALS:
+        signal.signal(number, lambda *_: None)
+        signal.siginterrupt(number, False)
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=restore_signals)
+
+
+def _take_place_in_group(rank: int, size: int) -> None:
+    """Give torch.distributed a group that only knows its size. The template is older than the rank's real group."""
+    if not dist.is_initialized():
+        group: Any = dist.ProcessGroup
+        store = dist.HashStore()  # type: ignore[attr-defined]
+        dist.Backend.register_backend(_NO_BACKEND, lambda *_: group(rank, size), devices="cpu")
+        dist.init_process_group(_NO_BACKEND, store=store, rank=rank, world_size=size)
 
 
 def _serve(prepare: Callable[[], LoaderSetup], setup: ProcessSetup, connection: Connection) -> NoReturn:

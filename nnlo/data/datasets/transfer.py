@@ -13,13 +13,14 @@ from __future__ import annotations
 import io
 import os
 import pickle
+import socket
 import sys
 from contextlib import suppress
 from dataclasses import dataclass, field
 from multiprocessing import current_process, resource_tracker
 from multiprocessing.connection import Connection
 from multiprocessing.context import set_spawning_popen
-from multiprocessing.reduction import ForkingPickler, recv_handle, send_handle
+from multiprocessing.reduction import ForkingPickler, recvfds, sendfds
 from multiprocessing.synchronize import SemLock
 from operator import attrgetter
 from types import FunctionType
@@ -116,11 +117,28 @@ def _write_memory_file(content: memoryview) -> int | None:
         return None
 
 
+def send_descriptor(connection: Connection, descriptor: int) -> None:
+    with _as_socket(connection) as channel:
+        sendfds(channel, [descriptor])
+
+
+def receive_descriptor(connection: Connection) -> int:
+    with _as_socket(connection) as channel:
+        return recvfds(channel, 1)[0]
+
+
+def _as_socket(connection: Connection) -> socket.socket:
+    """With `socket.setdefaulttimeout`, a new socket object would leave the connection non-blocking for good."""
+    channel = socket.fromfd(connection.fileno(), socket.AF_UNIX, socket.SOCK_STREAM)
+    channel.setblocking(True)
+    return channel
+
+
 def send(connection: Connection, packed: PackedValue) -> None:
     """Send a value to the rank, and close its files here."""
     connection.send([size for _, size in packed.files])
     for descriptor, _ in packed.files:
-        send_handle(connection, descriptor, os.getppid())
+        send_descriptor(connection, descriptor)
         os.close(descriptor)
     connection.send_bytes(packed.pickled)
 
@@ -129,7 +147,7 @@ def receive(connection: Connection) -> Any:
     """The value that `send` has sent. Its shared memory is freed with the last tensor or array that uses it."""
     buffers = []
     for size in connection.recv():
-        descriptor = recv_handle(connection)
+        descriptor = receive_descriptor(connection)
         try:  # Python's mmap would keep a descriptor open for each batch that the program holds on to
             buffers.append(torch.from_file(f"/dev/fd/{descriptor}", shared=True, size=size, dtype=torch.uint8).numpy())
         finally:

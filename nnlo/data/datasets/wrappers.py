@@ -376,6 +376,13 @@ def _without_collation(loader: DataLoader[Any]) -> DataLoader[Any]:
     return twin
 
 
+def fork_templates(*sets: Data) -> None:
+    """Call this before torch.distributed starts: a fork could inherit a lock that one of its threads holds."""
+    for data in sets:
+        if isinstance(data, (DatasetData, IterableData)):
+            data.processes.start_template()
+
+
 class IterableData(Data):
     """An IterableDataset, which workers share as they share the batches of a generator.
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, islice
@@ -12,7 +12,7 @@ from typing import Any, TypeGuard
 import numpy as np
 
 from nnlo.combinations import OWN_SHARDS, refuse
-from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_gather, run_on_all
+from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_broadcast, run_and_gather, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import Data, count_batch, count_epoch_samples
 from nnlo.data.batches.stream_loader import StreamPartsLoader
@@ -52,6 +52,13 @@ from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
 _OTHER_BATCHES = "the training data yield other batches on each worker"
+_RANK_SHARDS = (
+    "the training data yield other samples on each rank, as after a shard by the MPI rank, so some would never be "
+    "trained on: choose them by the id and num_workers of nnlo.get_worker_info(); for a simulator that is seeded by "
+    "the rank, set shards_itself = True"
+)
+#: See `summarize_samples`.
+_Summary = list[list[int]]
 #: How often a generator of files begins again, if the set-up does not read a whole pass.
 _RESTARTS = 4
 _GROUP_ADVICE = "let it yield all samples (in webdataset, nodesplitter=None), or give --collective-backend mpi"
@@ -113,7 +120,7 @@ async def plan_generator(
     await _require_samples(transport, data, samples)
     distinct_orders = set(orders) - {None}
     if len(distinct_orders) > 1:
-        await _refuse_different_orders(transport, job, data)
+        await _refuse_different_orders(transport, job, data, probe.samples)
     turn = (0, 1)
     seed = derive_seed(job.seed, SeedPurpose.SHUFFLE, data.worker)
     if probe.in_turn:
@@ -311,7 +318,7 @@ async def follow_torch_group(
         fault = f"{_OTHER_BATCHES}, as with webdataset unless it has nodesplitter=None"
         await _reject_own_shards(transport, job, fault)
     if shards or (found and job.data.shards_itself and not np.allclose(found, found[0])):
-        await run_on_all(transport, lambda: _restart_processes(job.data) if is_member else None)
+        await run_on_all(transport, lambda: _show_group(job.data) if is_member else None)
     if shards:
         return replace(plan, make_loader=partial(plan.make_loader, turn=(0, 1), digests=None))  # type: ignore[call-arg]
     return plan
@@ -327,7 +334,7 @@ def _trial_in_group(data: IterableData, name: str) -> Iterator[None]:
         OptionsError: If the stream fails, which it has not done before the group existed.
     """
     try:
-        with data.processes.set_aside(), keep_stream_state(data.stream):
+        with data.processes.trying_group(), keep_stream_state(data.stream):
             yield
     except (NnloError, OSError):
         raise
@@ -337,11 +344,9 @@ def _trial_in_group(data: IterableData, name: str) -> Iterator[None]:
         raise OptionsError(f"{fault}: {_GROUP_ADVICE}") from error
 
 
-def _restart_processes(data: Data) -> None:
-    """Replace the loader processes of a stream, which know nothing of the group. A later fork would not be safe."""
-    if isinstance(data, IterableData) and data.processes.count:
-        data.close_files()
-        _fingerprint_first_batch(data, 0)
+def _show_group(data: Data) -> None:
+    if isinstance(data, IterableData):
+        data.processes.show_group()
 
 
 def _as_worker(data: Data) -> WorkerContext:
@@ -389,29 +394,82 @@ async def _probe_on_workers(transport: Transport, job: JobPlan, data: Data) -> _
         data.batch_size = job.data.batch_size = max(await all_gather_object(transport, data.batch_size))
     if isinstance(data, PyDatasetData):
         data.shuffles = not job.config.keeps_order
+    if job.topology.workers == 1 and job.topology.leads[0] and not transport.shares_process:
+        await _compare_with_rank_zero(transport, job, data, probe)
     return probe
 
 
-async def _refuse_different_orders(transport: Transport, job: JobPlan, data: Data) -> None:
-    """Raise DataError if the workers get the same samples in different orders.
+async def _refuse_different_orders(transport: Transport, job: JobPlan, data: Data, samples: int) -> None:
+    """Raise DataError if the workers get the same samples in different orders, or each a shard of its own.
 
-    Different samples are allowed, since a generator may make its samples anew.
+    Different samples are allowed if a generator makes them anew in each pass.
     """
-
-    def summarize() -> list[list[int]] | None:
-        if not job.topology.nodes[transport.rank].worker:
-            return None
-        with _as_worker(data):
-            return summarize_samples(data.checked_batches())
-
-    by_rank = await run_and_gather(transport, summarize)
-    if has_same_samples([by_rank[lead] for lead in job.topology.leads]):
+    summaries = await _summarize_passes(transport, data, job.topology.leads, samples)
+    if has_same_samples(summaries):
         fault = (
             f"{type(data).__name__} yields other batches on each worker, so taking them in turn would lose samples: "
             "shuffle with the global generator of torch, numpy or random, not with an unseeded generator, and start "
             "from the same order on all ranks; if each worker has samples of its own, set shards_itself = True"
         )
         await raise_on_all(transport, DataError(fault))
+    await _refuse_repeated_shards(transport, data, job.topology.leads, samples, summaries)
+
+
+async def _compare_with_rank_zero(transport: Transport, job: JobPlan, data: Data, probe: _GeneratorProbe) -> None:
+    """Raise DataError if a single worker has a shard by its MPI rank. Only rank 0 can show that."""
+    ranks = [0, job.topology.leads[0]]
+    is_comparable = probe.in_turn and not (data.reads_files or data.shards_itself or isinstance(data, PyDatasetData))
+    own = probe.sample and is_comparable and [probe.samples, fingerprint((probe.sample.x, probe.sample.y))]
+    if not (of_worker := (await all_gather_object(transport, own))[ranks[1]]):
+        return
+    samples, first_batch = of_worker
+
+    def has_other_batch() -> bool:
+        found: list[ProbeBatch | None] = []
+        with suppress(Exception), _keep_state(data), _as_worker(data):  # rank 0 need not be able to read the data
+            has_random_draws(lambda: found.append(read_first_batch(data)))
+        return any(one and not np.allclose(fingerprint((one.x, one.y)), first_batch) for one in found)
+
+    if await run_and_broadcast(transport, has_other_batch):
+        summaries = await _summarize_passes(transport, data, ranks, samples)
+        if not has_same_samples(summaries):
+            await _refuse_repeated_shards(transport, data, ranks, samples, summaries)
+
+
+async def _refuse_repeated_shards(
+    transport: Transport, data: Data, ranks: Sequence[int], samples: int, summaries: Sequence[_Summary]
+) -> None:
+    """Raise DataError if each of the `ranks`, whose `summaries` differ, gets its own samples in a further pass too."""
+    with _keep_state(data):
+        again = await _summarize_passes(transport, data, ranks, samples)
+    if all(map(has_same_samples, zip(summaries, again, strict=True))):
+        await raise_on_all(transport, DataError(_RANK_SHARDS))
+
+
+async def _summarize_passes(transport: Transport, data: Data, ranks: Sequence[int], samples: int) -> list[_Summary]:
+    """Return what the first `samples` are on each of these ranks. A generator with its own count may have no end."""
+
+    def read_epoch() -> Iterator[tuple[Any, Any]]:
+        left = samples
+        for x, y in data.checked_batches():
+            yield x, y
+            left -= count_batch(x, y)
+            if left <= 0 and has_own_count(data):
+                return
+
+    def summarize() -> _Summary | None:
+        if transport.rank not in ranks:
+            return None
+        with isolated_rng(0), _as_worker(data):
+            return summarize_samples(read_epoch())
+
+    by_rank = await run_and_gather(transport, summarize)
+    return [by_rank[rank] for rank in ranks]
+
+
+def _keep_state(data: Data) -> AbstractContextManager[None]:
+    """Return a context for a read that most jobs do not make, and that must not change the order of later passes."""
+    return keep_stream_state(data.stream if isinstance(data, IterableData) else data)
 
 
 def _probe_generator(job: JobPlan, data: Data) -> _GeneratorProbe:

@@ -16,7 +16,7 @@ from nnlo.combinations import SCHEDULER
 from nnlo.comm.agreement import run_and_broadcast
 from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
-from nnlo.logs import LOG
+from nnlo.logs import announce
 from nnlo.manager.facts import check_facts
 from nnlo.manager.schedule_check import measure_run
 from nnlo.migrations.schedules import infer_intervals
@@ -88,9 +88,10 @@ def _choose_intervals(job: JobPlan, context: RankContext) -> list[list[Any]]:
                 f"{reason}, and this run has {length}: say when to step the scheduler, with --scheduler-interval step "
                 "or --scheduler-interval epoch"
             ) from None
-    for config in unstated:
-        if config.interval == "step":
-            LOG.info("%s is stepped after each update", type(config.scheduler).__name__)
+    for config in configs:
+        unit = "update" if config.interval == "step" else "epoch"
+        when = f"each {unit}" if config.frequency == 1 else f"every {config.frequency} {unit}s"
+        announce(f"{type(config.scheduler).__name__} is stepped after {when}", job.config.verbose)
     return [[*entry, config.interval] for entry, config in zip(entries, configs, strict=True)]
 
 

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from nnlo.optimize.dimensions import position_of
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.space import Categorical, Dimension, Integer, NumericRange
-from nnlo.reporting.plots.marks import choose_ticks, is_wide, thin_out
+from nnlo.reporting.plots.marks import choose_ticks, thin_out
+from nnlo.reporting.plots.series import is_wide
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

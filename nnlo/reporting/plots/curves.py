@@ -33,10 +33,13 @@ from nnlo.reporting.plots.series import (
     finest_curve,
     has_changing_rate,
     has_stale_updates,
+    is_wide,
+    list_resumes,
     mean_staleness,
     metric_names,
     metric_title,
     overall_rate,
+    rate_curve,
     staleness_heat_map,
     step_curve,
     total_staleness_histogram,
@@ -85,6 +88,10 @@ def draw_curves(
     inches = (_INCHES[0], _INCHES[1] + (len(rows) - 2) * _ROW_INCHES)
     with open_picture(path, inches, name or _run_title(history), _run_details(history)) as figure:
         panels = figure.subplot_mosaic(";".join(rows), sharex=True)
+        for number, position in enumerate(list_resumes(history, axis)):
+            for letter, panel in panels.items():
+                label = "resumed" if letter == "L" and not number else None
+                panel.axvline(position, color="0.55", linestyle=":", linewidth=1.2, label=label)
         draw_single_metric(panels["L"], history, "loss", axis)
         if names:
             draw_metrics(panels["M"], history, names, axis)
@@ -196,9 +203,13 @@ def _draw_metric_curves(panel: Axes, curves: tuple[Curve, Curve, Curve], color: 
 
 def draw_learning_rate(panel: Axes, history: History, axis: XAxis) -> None:
     """Draw the learning rate: by step if that is recorded, otherwise by epoch."""
-    rate = finest_curve(history, "lr", axis)
-    draw_curve(panel, rate, COLORS[0], label=f"last  {_format_last_value(rate, '.4g')}")
-    start_at_zero(panel)
+    rate = rate_curve(history, axis)
+    last = _format_last_value(finest_curve(history, "lr", axis), ".4g")
+    draw_curve(panel, rate, COLORS[0], label=f"last  {last}")
+    if rate.finite_values and is_wide(rate.finite_values):
+        choose_scale(panel, [rate])
+    else:
+        start_at_zero(panel)
     add_title_and_legend(panel, "Learning rate")
 
 

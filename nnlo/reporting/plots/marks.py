@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from nnlo.reporting.plots.series import Curve, XAxis, has_whole_ticks
+from nnlo.reporting.plots.series import Curve, XAxis, has_whole_ticks, is_wide
 from nnlo.reporting.plots.style import measure_width
 
 if TYPE_CHECKING:
@@ -15,8 +15,6 @@ if TYPE_CHECKING:
 #: Curves with at most this many points have markers.
 FEW_POINTS = 30
 
-#: Values that differ by more than this factor are drawn on a logarithmic scale.
-_WIDE_RANGE = 30.0
 
 #: The width that a legend may take above a panel of half the figure's width.
 _LEGEND_INCHES = 3.7
@@ -112,11 +110,6 @@ def start_at_zero(panel: Axes) -> None:
 
 #: From so many on, a logarithmic axis has room for powers of ten alone.
 _MANY_DECADES = 4
-
-
-def is_wide(values: Sequence[float]) -> bool:
-    """Whether the values need a logarithmic scale."""
-    return 0 < min(values) < max(values) / _WIDE_RANGE
 
 
 def choose_scale(panel: Axes, curves: Sequence[Curve]) -> None:

@@ -6,6 +6,7 @@ import itertools
 import math
 from collections.abc import Mapping, Sequence
 from functools import reduce
+from itertools import pairwise
 from operator import getitem
 from typing import Any, NamedTuple
 
@@ -33,6 +34,8 @@ _TITLES = {
 }
 
 
+#: Values that differ by more than this factor are drawn on a logarithmic scale.
+_WIDE_RANGE = 30.0
 #: The most columns of a heat map; if there are more epochs, several share a column.
 _MAX_COLUMNS = 75
 
@@ -156,6 +159,34 @@ def finest_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Curve:
     """A value of training by epoch or, if that gives more points, by step."""
     curves = (metric_curve(history, name, axis), step_curve(history, name, axis))
     return max(curves, key=lambda curve: len(curve.finite_values))
+
+
+def rate_curve(history: History, axis: XAxis = EPOCHS) -> Curve:
+    """The learning rate. If it needs a logarithmic scale, a rate of 0 is a gap."""
+    rate = finest_curve(history, "lr", axis)
+    positive = [value for value in rate.finite_values if value > 0]
+    if positive and is_wide(positive):
+        return rate._replace(values=[value if value > 0 else math.nan for value in rate.values])
+    return rate
+
+
+def list_resumes(history: History, axis: XAxis = EPOCHS) -> list[float]:
+    """The positions at which the run went on from a checkpoint."""
+    resumes = history.get("restored") or ()
+    if axis.key != "epoch":
+        return [position / axis.unit for position in read_numbers(resumes, axis.key)]
+    ends = [(0.0, 0.0), *((read_number(one, "samples"), read_number(one, "epoch")) for one in history["epochs"])]
+    return [
+        first + (last - first) * (samples - start) / (stop - start)
+        for samples in read_numbers(resumes, "samples")
+        for (start, first), (stop, last) in pairwise(ends)
+        if start < samples <= stop
+    ]
+
+
+def is_wide(values: Sequence[float]) -> bool:
+    """Whether the values need a logarithmic scale."""
+    return 0 < min(values) < max(values) / _WIDE_RANGE
 
 
 def has_changing_rate(history: History) -> bool:

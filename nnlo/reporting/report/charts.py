@@ -15,11 +15,13 @@ from nnlo.reporting.plots.series import (
     XAxis,
     distinct_metric_names,
     epoch_curve,
-    finest_curve,
     has_changing_rate,
     has_stale_updates,
+    is_wide,
+    list_resumes,
     metric_title,
     rank_sort_key,
+    rate_curve,
     step_curve,
     time_unit,
     total_staleness_histogram,
@@ -62,8 +64,9 @@ def learning_charts(history: History) -> list[Chart]:
     """One chart for the loss and for each metric, and one for the learning rate if it changed."""
     charts = [_metric_chart(history, name) for name in ("loss", *distinct_metric_names(history))]
     if has_changing_rate(history):
-        rate = finest_curve(history, "lr")
-        markup = svg.line_chart([(rate, "training")], "Learning rate over epochs", zero=True)
+        rate = rate_curve(history)
+        zero = not is_wide(rate.finite_values)
+        markup = svg.line_chart([(rate, "training")], "Learning rate over epochs", zero, resumes=list_resumes(history))
         charts.append(Chart("Learning rate", markup))
     return [chart for chart in charts if chart.svg]
 
@@ -78,7 +81,8 @@ def _metric_chart(history: History, name: str) -> Chart:
     if len(train_set_curve.positions) > len(history["epochs"]):
         names = names | {"whole": "training set"}
     legend = [(kind, names[kind]) for _, kind in visible] if len(visible) > 1 else ()
-    return Chart(metric_title(name), svg.line_chart(visible, f"{metric_title(name)} over epochs"), legend)
+    markup = svg.line_chart(visible, f"{metric_title(name)} over epochs", resumes=list_resumes(history))
+    return Chart(metric_title(name), markup, legend)
 
 
 def speed_chart(history: History) -> Chart:

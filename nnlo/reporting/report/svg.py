@@ -9,8 +9,8 @@ from dataclasses import dataclass
 
 from markupsafe import Markup, escape
 
-from nnlo.reporting.plots.marks import FEW_POINTS, choose_ticks, format_tick, is_wide
-from nnlo.reporting.plots.series import EPOCHS, Curve, XAxis, has_whole_ticks
+from nnlo.reporting.plots.marks import FEW_POINTS, choose_ticks, format_tick
+from nnlo.reporting.plots.series import EPOCHS, Curve, XAxis, has_whole_ticks, is_wide
 
 _MOST_LOG_TICKS = 8
 
@@ -63,10 +63,12 @@ def line_chart(
     zero: bool = False,
     axis: XAxis = EPOCHS,
     edges: tuple[Curve, Curve] | None = None,
+    resumes: Sequence[float] = (),
 ) -> Markup:
     """A chart of curves, each with its CSS class; empty if they have no finite values.
 
     `title` is for screen readers. With `zero`, the vertical axis includes 0. The area between the `edges` is shaded.
+    A line marks each position in `resumes`.
     """
     everything = [*(edges or ()), *(curve for curve, _ in curves)]
     values = [value for curve in everything for value in curve.finite_values]
@@ -84,6 +86,8 @@ def line_chart(
     x_scale = PixelScale(first - margin, last + margin, _LEFT, _RIGHT)
 
     elements = [_area_element(edges[0], edges[1], x_scale, y_scale)] if edges else []
+    mark = Markup('<path class="resume" d="M{:.1f} {}V{}"><title>resumed</title></path>')
+    elements += [mark.format(x_scale(one), _TOP, _BOTTOM) for one in resumes if x_scale.low < one < x_scale.high]
     elements += [_curve_element(curve, kind, x_scale, y_scale, axis.title) for curve, kind in curves]
     return _svg_element(title, [*_axis_elements(x_scale, y_scale, axis.title, whole=whole), *elements])
 

@@ -11,6 +11,7 @@ from nnlo.comm.base import Transport, World
 from nnlo.comm.torch_group import TorchGroup, create_torch_group, default_backend, find_obstacle, has_place_in_group
 from nnlo.comm.unasked_group import TEAMS_ADVICE, WORKERS_ADVICE
 from nnlo.comm.virtual.world import VirtualWorld
+from nnlo.data.datasets.wrappers import fork_templates
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
 from nnlo.roles.compute.buckets import find_bucket_obstacle
@@ -54,6 +55,8 @@ async def choose_route(world: World, transport: Transport, job: JobPlan, context
     if obstacle is None:
         workers = await transport.split(0 if is_worker else None)
         timeout = job.config.start_timeout
+        if is_worker and not job.kind.is_loop:
+            fork_templates(job.data, job.val_data)
         try:
             group = await create_torch_group(
                 transport, workers, str(backend), context.device, timeout, warning=WORKERS_ADVICE.after_use

@@ -267,6 +267,18 @@ def test_transposed_files_are_refused(use):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("use", ["validation", "training"])
+def test_reordered_coordinates_are_refused_but_not_another_region(use):
+    def fit(lat):
+        files = [write_grids("a.nc"), write_grids(f"b{lat[0]}.nc", lat=lat)]
+        return nnlo.fit(make_grid_model(), *([files] if use == "training" else files), **OPTIONS)
+
+    with pytest.raises(DataError, match=r"lat are \(30.0, 20.0, 10.0\), but .* in a.nc: store them in one order"):
+        fit((30.0, 20.0, 10.0))
+    assert fit((40.0, 50.0, 60.0))["epochs"]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "orders"),
     [

@@ -86,6 +86,8 @@ def train_plainly(make, interval, epochs=3, loader=LOADER):
         (cosine(6), "epoch"),
         (partial(schedulers.StepLR, step_size=24), "epoch"),
         (schedulers.LinearLR, "epoch"),
+        (by_function(lambda epoch: min(1, (1 + epoch) / 10)), "epoch"),
+        (by_function(lambda epoch: 1 + epoch / 10), "epoch"),
         (by_function(lambda epoch: 0.1**epoch), "epoch"),
         (by_function(lambda epoch: [1, 0.5, 0.2, 0.1][epoch]), "epoch"),
     ],
@@ -109,6 +111,11 @@ def test_the_warm_ups_of_transformers_count_steps(name):
         one_cycle(20),
         by_function(lambda step: min(1, step / 5)),
         partial(schedulers.LinearLR, total_iters=500),
+        by_function(lambda step: min(1, (1 + step) / 150)),
+        by_function(lambda step: min(max(step, 1) ** -0.5, max(step, 1) * 4000**-1.5)),
+        lambda optimizer: schedulers.SequentialLR(
+            optimizer, [by_function(lambda step: (1 + step) / 150)(optimizer), schedulers.StepLR(optimizer, 9)], [150]
+        ),
         lambda optimizer: [schedulers.LinearLR(optimizer), cosine(24)(optimizer)],
     ],
 )
@@ -116,6 +123,13 @@ def test_an_unclear_scheduler_needs_an_interval(make):
     with pytest.raises(OptionsError, match=r"3 epochs with 24 steps: .*scheduler_interval='step'"):
         fit(make, comm=VirtualWorld(3))
     assert fit(make, scheduler_interval="epoch").isfinite().all()
+
+
+@pytest.mark.parametrize(("steps", "unit"), [(3, "epoch"), (24, "update")])
+def test_the_log_says_when_a_scheduler_is_stepped(steps, unit, capsys):
+    model, optimizer, scheduler = build(cosine(steps))
+    nnlo.fit(model, LOADER, loss="mse", optimizer=optimizer, scheduler=scheduler, epochs=3)
+    assert capsys.readouterr().err.count(f"CosineAnnealingLR is stepped after each {unit}") == 1
 
 
 def load(batch, drop_last=False):

@@ -4,6 +4,8 @@ import multiprocessing
 import os
 import select
 import signal
+import socket
+import subprocess
 import sys
 import threading
 import time
@@ -257,3 +259,39 @@ def test_the_seeds_of_worker_init_fn_follow_the_seed_of_the_run():
     first = train(1)
     assert len({*first, *train(2)}) == 4
     assert train(1) == first
+
+
+def test_a_default_timeout_for_sockets_leaves_the_processes_alone(open_loader, request):
+    request.addfinalizer(lambda: socket.setdefaulttimeout(None))
+    socket.setdefaulttimeout(60)
+    read = open_loader(lambda row: torch.full((1 << 18,), row))
+    assert [int(read(row, row)[0, 0]) for row in range(4)] == [0, 1, 2, 3]
+
+
+def test_a_file_that_was_open_for_writing_is_unlocked_once_it_is_closed(open_loader, tmp_path):
+    with h5py.File(tmp_path / "log.h5", "w") as file:
+        file["rows"] = np.arange(8)
+        file.flush()
+        read = open_loader(lambda row: file["rows"][row])
+        assert [int(read(process, 5)) for process in range(2)] == [5, 5]
+    with h5py.File(tmp_path / "log.h5", "r+") as file:
+        assert len(file["rows"]) == 8
+
+
+def end_a_program(_):
+    process = subprocess.Popen(["sleep", "30"])
+    process.terminate()
+    return process.wait(10)
+
+
+def end_a_fork(_):
+    process = multiprocessing.get_context("fork").Process(target=time.sleep, args=(30,))
+    process.start()
+    process.terminate()
+    process.join(10)
+    return process.exitcode or 0
+
+
+@pytest.mark.parametrize("end", [end_a_program, end_a_fork])
+def test_a_dataset_may_terminate_a_process_that_it_starts(open_loader, end):
+    assert int(open_loader(end)(0, 0)) == -signal.SIGTERM

@@ -243,5 +243,5 @@ def test_small_losses_are_printed_with_their_digits(capsys):
     manager = mock.Mock(evaluate_and_export=lambda: {"val_loss": 2.34e-7})
     manager.job.builder = builder
     manager.files.exports = {}
-    evaluate(manager, {}, None)
+    evaluate(manager, {"seed": 0}, None)
     assert capsys.readouterr().out == "small: val_loss 2.34e-07 (weights.pt)\n"

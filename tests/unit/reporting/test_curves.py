@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from nnlo.reporting.files import OutputFiles
-from nnlo.reporting.plots.curves import draw_curves
+from nnlo.reporting.plots.curves import draw_curves, draw_learning_rate
 from nnlo.reporting.plots.marks import choose_scale
 from nnlo.reporting.plots.overlay import draw_overlay, metrics_to_compare
 from nnlo.reporting.plots.series import (
@@ -21,6 +21,7 @@ from nnlo.reporting.plots.series import (
     Curve,
     choose_x_axis,
     find_best_point,
+    list_resumes,
     metric_curve,
     metric_names,
     overall_rate,
@@ -29,6 +30,7 @@ from nnlo.reporting.plots.series import (
     vote_shares,
 )
 from nnlo.reporting.plots.style import COLORS
+from nnlo.reporting.report.charts import learning_charts
 from tests.support.histories import history
 
 pytestmark = pytest.mark.curves
@@ -297,3 +299,15 @@ def test_staleness_is_drawn_if_there_was_any_and_fractions_are_plain(is_stale: b
     texts = re.findall(r">([^<>]+)</text>", (tmp_path / "plot.svg").read_text())
     assert ("Staleness" in texts) == is_stale
     assert "0.2" in texts and not any(re.fullmatch(r"[\d.]+m", text) for text in texts)
+
+
+def test_a_resume_is_marked_and_a_falling_rate_stays_readable():
+    resumed = history(4) | {"restored": [{"samples": 300, "seconds": 3.0}]}
+    for entry, rate in zip(resumed["epochs"], [0.0, 0.1, 1e-3, 1e-5], strict=True):
+        entry["lr"] = rate
+    positions = [list_resumes(resumed, choose_x_axis([resumed], name)) for name in ("epochs", "samples", "seconds")]
+    assert positions == [[1.5], [300], [3.0]]
+    assert all('class="resume"' in chart.svg for chart in learning_charts(resumed))
+    panel = pytest.importorskip("matplotlib.figure").Figure().subplots()
+    draw_learning_rate(panel, resumed, EPOCHS)
+    assert panel.get_yscale() == "log" and panel.get_ylim()[0] < 1e-5
