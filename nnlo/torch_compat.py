@@ -176,19 +176,6 @@ def is_checkpointed(node: object, name: str) -> bool:
     return any(getattr(hook, "__module__", "") == "torch.utils.checkpoint" for hook in hooks)
 
 
-def can_run_again(node: object, name: str) -> bool:
-    """Whether the checkpoint that holds a node's argument may run more than once, as a selective one may not."""
-
-    def read_enclosed(function: Any, variable: str) -> Any:
-        return function.__closure__[function.__code__.co_freevars.index(variable)].cell_contents
-
-    try:
-        region = read_enclosed(getattr(node, f"_raw_saved_{name}").unpack_hook, "frame")
-        return isinstance(read_enclosed(region.recompute_fn, "recompute_context"), nullcontext)
-    except (AttributeError, ValueError):
-        return False
-
-
 def was_python_number(saved: Tensor) -> bool:
     """Whether an operand that an autograd node has kept was an int or a float, and no tensor.
 

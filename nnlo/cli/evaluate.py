@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import itertools
 from collections.abc import Mapping
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from typing import Any
 
 from torch.utils.data import DataLoader
@@ -21,6 +22,7 @@ from nnlo.logs import LOG, announce
 from nnlo.manager import MPIManager
 from nnlo.manager.provenance import fingerprint_data
 from nnlo.model.scores.trained_loss import LossKind, TrainedLoss
+from nnlo.model.spec import ModelSpec
 from nnlo.model.weight_files import read_provenance
 from nnlo.options import build_options
 from nnlo.resolve.data_lists import scores_only_test_data
@@ -80,27 +82,32 @@ def _read_stored_options(user_options: Values) -> dict[str, Any]:
 
 def _require_known_split(manager: MPIManager, builder: StoredModel, user_options: Values) -> None:
     """Raises OptionsError on all ranks if the scored samples depend on a seed that is neither stored nor given."""
-
-    def find_random_split() -> str:
-        if "seed" in user_options or "seed" in _read_stored_options(user_options):
-            return ""
-        if manager.job.config.train_split is not None:
-            return "" if "split" in (read_stored_provenance(builder) or {}) else "--train-split"
-        source = builder.source
+    if "seed" in user_options or broadcast_result(lambda: "seed" in _read_stored_options(user_options)):
+        return
+    if manager.job.config.train_split is not None:
+        splitter = "--train-split"
+        is_random = broadcast_result(lambda: "split" not in (read_stored_provenance(builder) or {}))
+    else:
+        splitter = "get_datasets()"
         names_data = user_options.keys() & {"val_data", "data"} or scores_only_test_data(user_options)
-        if names_data or "datasets" not in vars(source):  # get_datasets() has not been called
-            return ""
-        with RngState():
-            seed_construction(manager.job.seed + 1, SeedPurpose.SPLIT)
-            again = replace(source).datasets[1]
-        return "get_datasets()" if _describe_samples(again) != _describe_samples(source.datasets[1]) else ""
-
-    if splitter := broadcast_result(find_random_split):
+        own = not names_data and _depends_on_seed(builder.source, manager.job.seed)  # whose code may need all ranks
+        is_random = broadcast_result(lambda: own)
+    if is_random:
         manager.close()  # so that the error ends all ranks alike
         raise OptionsError(
             f"--evaluate: {splitter} gives other validation samples with another seed, and the weights store none, so "
             "samples that were trained on may be scored: give the --seed of their training, or name --val-data"
         )
+
+
+def _depends_on_seed(source: ModelSpec, seed: int) -> bool:
+    """Whether get_datasets() has been called, and gives other validation data with another seed."""
+    again = copy.copy(source)
+    if not vars(again).pop("datasets", None):
+        return False
+    with RngState():
+        seed_construction(seed + 1, SeedPurpose.SPLIT)
+        return _describe_samples(again.datasets[1]) != _describe_samples(source.datasets[1])
 
 
 def _describe_samples(given: Any) -> object:

@@ -23,9 +23,9 @@ from nnlo.checkpoint.schedule_changes import (
     name_setting,
 )
 from nnlo.combinations import BEST_WEIGHTS, OTHER_GROUPS, OTHER_OBJECTS, PLAIN_TENSOR, refuse
+from nnlo.loop.diagnostics.replacements import Replacements
 from nnlo.loop.distributed.models import DistributedModels
 from nnlo.loop.optimizer_state import OptimizerState
-from nnlo.loop.replacements import Replacements
 from nnlo.migrations.compiled_names import rename_late_modules
 from nnlo.model.local_state import refuse_parameters
 from nnlo.optim.use import OptimizerUse

@@ -74,6 +74,7 @@ class LoopTerms:
         `scale` is that of the script's GradScaler.
         """
         has_gathered = self._collectives.state.has_gathered
+        workers = self._collectives.driver.worker.world_size
         form = self._form = read_form(loss, batches.samples if batches.weight else 0, has_gathered, scale)
         is_zipped = batches.is_zipped and not self._collectives.state.has_gathered_outputs
         for term in form.pieces if is_zipped else ():  # another loader's parts may be equal where these are not
@@ -81,8 +82,9 @@ class LoopTerms:
         if not (mean.adds_on_device and not loss.is_cpu):
             form.read_devices()
         looks = self._is_look_due(form)
+        if form.checkpointed and workers > 1:
+            form.run_checkpoint(times=2 if self._steps[form.signature] == 1 else 1)
         own = self._summarise(form, batches.weight, form.samples, read_witness(form) if looks else math.nan)
-        workers = self._collectives.driver.worker.world_size
         weights = (
             self._watch.read(form, looks, self._find_batch_size(batches, workers), workers)
             if workers > 1
@@ -95,6 +97,8 @@ class LoopTerms:
             by_samples = None if has_gathered else math.nan  # which saves a collective; see `GradientMean.foresee`
             return loss, 0.0 if own.is_blank else next(iter(own.divisors), by_samples)
         weigh, divisor = self._collectives.driver.ask(partial(rendezvous.attempt, compare)) or (None, None)
+        if self._refusal and own.hides > 1:  # whose checkpoint may be used up
+            return loss.detach().requires_grad_(), divisor
         return weigh(loss, form) if weigh and not own.is_blank else loss, divisor
 
     def end(self, rendezvous: StepRendezvous) -> None:

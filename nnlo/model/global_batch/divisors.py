@@ -51,7 +51,7 @@ def read_divisor(loss: Tensor, reads_any_mean: bool = False) -> Divisor | None:
     """
     form = read_form(loss, 0, may_gather=True)
     cross_entropies = list_cross_entropies(form)
-    if form.checkpointed and not form.may_run_checkpoint:
+    if len(form.checkpointed) > 1:  # as in `Form.run_checkpoint`, a single one runs again
         return Divisor(1.0, 1.0, HIDDEN)
     if cross_entropies:
         return _add_up(list(map(read_nll_divisor, cross_entropies)))

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from nnlo.drivers import TrainingDriver
-from tests.support.driving import prepare_folder
+from nnlo.errors import OptionsError
 
 MODEL = """
 import numpy as np, torch
@@ -37,14 +37,13 @@ FIXED = {
 
 @pytest.fixture
 def drive(tmp_path, monkeypatch, capsys):
-    prepare_folder(tmp_path, monkeypatch)
+    monkeypatch.chdir(tmp_path)
     torch.save(torch.nn.Linear(4, 2).state_dict(), "own.pt")
 
     def drive(datasets, flags):
         Path("net.py").write_text(MODEL.format(datasets=datasets))
-        with pytest.raises(SystemExit) as left:
-            TrainingDriver.main(["--model", "net.py", *flags.split()])
-        return left.value.code, "".join(capsys.readouterr())
+        TrainingDriver.train(["--model", "net.py", *flags.split()])
+        return capsys.readouterr().out
 
     return drive
 
@@ -55,19 +54,16 @@ def drive(tmp_path, monkeypatch, capsys):
     ids=[*RANDOM, "--train-split"],
 )
 def test_a_random_split_needs_a_seed(drive, datasets, flags):
-    code, text = drive(datasets, f"--evaluate own.pt {flags}")
-    assert code == 2 and "give the --seed of their training" in text and "val_loss" not in text
-    code, text = drive(datasets, f"--evaluate own.pt --seed 0 {flags}")
-    assert code == 0 and "val_loss" in text
+    with pytest.raises(OptionsError, match="give the --seed of their training"):
+        drive(datasets, f"--evaluate own.pt {flags}")
+    assert "val_loss" in drive(datasets, f"--evaluate own.pt --seed 0 {flags}")
 
 
 def test_a_stored_seed_will_do(drive):
-    assert drive(RANDOM["random_split"], "--epochs 1 --seed 5 --trial-name t")[0] == 0
-    code, text = drive(RANDOM["random_split"], "--evaluate net_t_weights.pt")
-    assert code == 0 and "val_loss" in text
+    drive(RANDOM["random_split"], "--epochs 1 --seed 5 --trial-name t")
+    assert "val_loss" in drive(RANDOM["random_split"], "--evaluate net_t_weights.pt")
 
 
 @pytest.mark.parametrize("name", FIXED)
 def test_a_fixed_split_needs_none(drive, name):
-    code, text = drive(FIXED[name], "--evaluate own.pt")
-    assert code == 0 and "val_loss" in text
+    assert "val_loss" in drive(FIXED[name], "--evaluate own.pt")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import zlib
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, NamedTuple, TypeAlias
@@ -16,7 +17,6 @@ from nnlo.model.global_batch.backflow import is_gather
 from nnlo.model.global_batch.terms import nodes
 from nnlo.tensors.placement import sum_dtype
 from nnlo.torch_compat import (
-    can_run_again,
     read_nll_divisor,
 )
 
@@ -171,19 +171,20 @@ class Form:
         """The terms that lack their divisor, since it is that of a cross entropy within a checkpoint."""
         return [term for term in self.pieces if type(term.divisor) is float and math.isnan(term.divisor)]
 
-    @property
-    def may_run_checkpoint(self) -> bool:
-        """Whether the only such term may run again. That takes the memory of one output, and spares a refusal."""
-        first, *others = self.checkpointed
-        return not others and first.name in nodes.CROSS_ENTROPIES and can_run_again(first.node, "total_weight")
+    def run_checkpoint(self, times: int) -> None:
+        """Read the divisor of the only `checkpointed` term. That takes the memory of one output, and spares a refusal.
 
-    def read_checkpoint(self) -> None:
-        """Fill in the divisors that are `checkpointed`, or note that the form `hides_divisor`."""
-        terms = self.checkpointed
-        is_readable = bool(terms) and self.may_run_checkpoint
-        for term in terms:
-            term.divisor = term.path.divisor * float(read_nll_divisor(term.node)[0]) if is_readable else 1.0
-            self.hides_divisor |= not is_readable
+        A selective checkpoint runs only once, so it fails with two `times`. The loss then has no backward pass.
+        """
+        if len(terms := self.checkpointed) == 1 and terms[0].name in nodes.CROSS_ENTROPIES:
+            with suppress(RuntimeError):
+                divisors = [float(read_nll_divisor(terms[0].node)[0]) for _ in range(times)]
+                terms[0].divisor = terms[0].path.divisor * divisors[0]
+
+    def give_up_checkpoints(self) -> None:
+        """Note that the form `hides_divisor` if any term is still `checkpointed`."""
+        for term in self.checkpointed:
+            term.divisor, self.hides_divisor = 1.0, True
 
     @property
     def counted(self) -> list[Term]:

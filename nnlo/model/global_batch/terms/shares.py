@@ -141,7 +141,7 @@ class Summariser:
     def __call__(self, form: Form, weight: float, rows: float, witness: float = math.nan) -> LossSummary:
         if form.is_blank or not form.samples:
             return LossSummary(form.samples, weight, rows, -1)
-        form.read_checkpoint()
+        form.give_up_checkpoints()
         layout = form.layout
         repeats = 0.0 if layout in self._fixed_layouts else count_repeats(form)
         if not repeats:
