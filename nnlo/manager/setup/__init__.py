@@ -32,11 +32,13 @@ also shows the metrics that label, and by its shapes which axis has the classes 
   one more for validation. What the step returns and changes decides the layout of messages.
 - Attributes and other variables (`manager/setup/variables/`). Passes on those samples: six to see how they change,
   three for each experiment that shows what reads them, and one for counters. Skipped if the step's probe has changed
-  none. The training repeats the experiments for what each worker keeps apart (`manager/setup/variables/late.py`).
+  none, and without experiments for counters that the step compares. The training repeats the experiments for what each
+  worker keeps apart (`manager/setup/variables/late.py`).
 - A model that calls `nnlo.gather`, with a loss function (`manager/setup/division/loss_inputs.py`). Passes: two on a few
   samples. They show whether the outputs are gathered already.
 - A batch and its two parts (`manager/setup/division/trial.py`). Passes: three with a backward pass, the work of two
-  steps; up to three times as many if they differ. It decides whether a loss function gets the gathered outputs, and is
+  steps; up to three times as many if they differ. If its labels are all alike, further samples are read
+  (`manager/setup/division/rare_rows.py`). It decides whether a loss function gets the gathered outputs, and is
   repeated without these if they fail. It decides whether the parts of split batches are averaged or added,
   or the batch is collated or computed whole. In other means of gradients, it decides a warning. Skipped with
   `gather_loss=False`, and in a resumed run that has decided, unless the step has further numbers: the trial also shows
