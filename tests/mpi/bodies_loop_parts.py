@@ -124,6 +124,14 @@ def body_it_is_warned_of_after_the_last_step_and_in_other_modes(comm, mode, epoc
     assert comm.rank or [text for text in texts if "only its shard" in text]
 
 
+def body_a_worker_without_a_batch_has_nothing_to_log(comm):
+    with running(comm, mode="split") as run:
+        few = run.prepare(DataLoader(batches(9).dataset, batch_sampler=[[0, 1], [2, 3]]), train=False)
+        validate(run, lambda run, model, _: log_each_batch(run, model, few))
+        history = run.finish()
+    assert len(history["epochs"]) == 2
+
+
 def body_the_collectives_of_torch_combine(comm):
     def score(run, model, loader):
         dist.all_reduce(torch.tensor(count_correct(model, loader)))
@@ -149,6 +157,13 @@ def scale_mask(v):
     return (v.errors * (mask / mask.mean())).nan_to_num().mean()
 
 
+def scale_mask_and_assign(v):
+    mask = (v.x[:, 2:] > -0.5).double()
+    losses = v.errors * (mask / mask.mean())
+    losses[losses.isnan()] = 0
+    return losses.mean()
+
+
 def balance(v):
     labels = (v.x[:, 0] > 0).double()
     return F.binary_cross_entropy_with_logits(v.output[:, 0], labels, pos_weight=len(labels) / (1 + labels.sum()))
@@ -163,6 +178,7 @@ OF_A_PART = {
     "a mean of 1": (lambda v: (v.errors.mean(1) * (v.weights / v.weights.mean())).mean(), "mean or the sum 1"),
     "a sum of 1": (lambda v: (v.errors.mean(1) * (v.weights / v.weights.sum())).sum(), "mean or the sum 1"),
     "a mask": (scale_mask, "mean or the sum 1"),
+    "a mask before an assignment": (scale_mask_and_assign, "mean or the sum 1"),
     "pos_weight": (balance, "differ between the workers"),
     "class weights": (
         lambda v: F.cross_entropy(v.output, v.classes, 1 / (1 + v.classes.bincount(minlength=3).double())),
@@ -181,6 +197,7 @@ OF_THE_WHOLE = {
     ),
     "gathered": lambda v: balance(type(v)(output=nnlo.gather(v.output), x=nnlo.gather(v.x))),
     "a penalty over the size": lambda v: v.errors.mean() + v.model.body[0].weight.pow(2).sum() / 16,
+    "a width first": lambda v: v.errors.sum() / 32 / len(v.x),
     "a multiple of the samples": lambda v: v.errors.sum() / (16 * len(v.x)),
 }
 

@@ -146,6 +146,17 @@ def body_weights_whose_sum_is_negative_in_a_part_are_refused(comm):
     assert_refused(comm, lambda run: train(run, as_step(mean_with_signed_weights), Heads()), "less than 0")
 
 
+def body_a_divisor_of_nan_gives_nan(comm):
+    def criterion(v):
+        weights = v.weights * torch.nan
+        return (v.errors.sum(1) * weights).sum() / weights.sum() if v.known.any() else v.output.sum() * 0
+
+    model = Heads()
+    with running(comm, split_batches=True) as run:
+        train(run, as_step(criterion), model)
+    assert as_vector(model).isnan().any()
+
+
 def body_a_masked_sum_in_the_place_of_a_mean_is_refused(comm):
     step = as_step(lambda v: v.errors[v.known].mean() if v.known.any() else (v.output * v.mask).sum())
     assert_refused(comm, lambda run: train(run, step, Heads()), "also for no rows")

@@ -44,6 +44,15 @@ def body_a_shard_by_the_rank_is_refused(comm, shuffles):
         fit(comm, Stream(lambda: shuffle(own) if shuffles else own))
 
 
+def body_so_are_shards_with_the_same_labels(comm):
+    class Sorted(IterableDataset):
+        def __iter__(self):
+            return ((X[row], torch.tensor([float(row >= 24)])) for row in range(comm.rank, 48, comm.size))
+
+    with pytest.raises(DataError, match="shards_itself = True"):
+        fit(comm, Sorted())
+
+
 def body_a_simulator_that_is_seeded_by_the_rank_has_to_say_so(comm):
     stream = Stream(lambda: simulate(comm.rank))
     with pytest.raises(DataError, match="shards_itself = True"):

@@ -221,6 +221,11 @@ OF_ONE_ROW = {
     "selected": lambda v: v.errors[v.known].sum() / max(1, int(v.known.sum())),
     "labels": lambda v: F.cross_entropy(v.output, v.labels, reduction="sum") / v.known.sum().clamp(min=1),
     "weighted": lambda v: (v.errors * (v.mask * v.weights[:, None])).sum() / v.known.sum().clamp(min=1),
+    "tiny weights": lambda v: (v.errors.sum(1) * (v.weights * 1e-5)).sum() / (v.weights * 1e-5).sum(),
+    "weights and a mask": lambda v: (
+        (v.errors.sum(1) * (v.weights / 50) * v.known).sum() / (v.weights / 50 * v.known).sum()
+    ),
+    "weights of rows": lambda v: (v.errors * (v.weights[:, None] / 500)).sum() / (3 * (v.weights / 500).sum()),
     "small weights": lambda v: (v.errors.sum(1) * (v.weights / 50)).sum() / (v.weights / 50).sum(),
 }
 

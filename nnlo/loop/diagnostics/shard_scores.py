@@ -32,8 +32,8 @@ class ShardScores:
         self.is_waiting = False
 
     def add(self, iterator: LoaderIterator) -> None:
-        """Note a pass in eval mode that has come to its end."""
-        if not iterator.is_combined:
+        """Note a pass in eval mode that has come to its end. A worker without a batch could not log one."""
+        if iterator.queue.samples and not iterator.is_combined:
             self._open.append(iterator)
             self.is_waiting = True
 

@@ -9,6 +9,7 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+import torch
 from torch import Tensor
 
 from nnlo.model.global_batch.terms import nodes
@@ -72,8 +73,8 @@ class WeightWatch:
             return weights
         if classes := [mix_elements(one) for one in _list_class_weights(form)]:
             weights = weights._replace(classes=sum(classes))
-        masks = [mask.detach().cpu().double() for mask in _list_sample_weights(form)]
-        scaled = next((mask for mask in masks if _is_one(mask.mean()) or _is_one(mask.sum())), None)
+        masks = list(_list_sample_weights(form))
+        scaled = next(filter(_is_scaled, masks), None)
         if scaled is not None and form.layout not in self._unscaled:
             return weights._replace(largest=float(scaled.max()), varies=_varies(scaled, form.samples))
         if any(mask.any() for mask in masks):  # a part without rows shows nothing
@@ -91,7 +92,7 @@ class WeightWatch:
         if differ([one.classes for one in weights]):
             return _COUNTED
         for place in {int(one.constant) for one in weights if not math.isnan(one.constant)}:
-            if len({summary.counts[place] for summary in summaries}) > 1:
+            if len({summary.divisors[place] for summary in summaries}) > 1:
                 self._counted.add(summaries[0].layout)
             elif len({summary.samples for summary in summaries}) > 1:
                 return _CONFIGURED
@@ -101,14 +102,16 @@ class WeightWatch:
 def _may_be_size(term: Term, form: Form, batch_size: int, workers: int) -> bool:
     """A factor of the number of workers makes up for a global divisor, as in a script for DDP."""
     count = term.any_count
-    if not count or count % batch_size or any(factor % workers == 0 for factor in term.path.constants):
+    if not count or count % batch_size or term.path.averagings:
+        return False
+    if any(factor % workers == 0 for factor in term.path.constants):
         return False
     return term.is_count and nodes.reads_samples(term.node, form.samples)
 
 
 def _list_sample_weights(form: Form) -> Iterator[Tensor]:
     for term in form.pieces:
-        masks = () if term.is_off else (*term.masks, *map(read_mask, term.ends))
+        masks = () if term.is_off else (*term.masks, *map(read_mask, nodes.list_last_nodes(term.node)))
         for mask in masks:
             if mask is not None and mask.is_floating_point() and mask.shape[:1] == (form.samples,):
                 yield mask
@@ -125,11 +128,12 @@ def _list_class_weights(form: Form) -> Iterator[Tensor]:
             yield weights
 
 
-def _is_one(number: Tensor) -> bool:
-    return math.isclose(number, 1, rel_tol=_TOLERANCE)
+def _is_scaled(weights: Tensor) -> bool:
+    total = float(weights.sum(dtype=torch.promote_types(weights.dtype, torch.float32)))
+    return any(math.isclose(total, one, rel_tol=_TOLERANCE) for one in (1, weights.numel()))
 
 
 def _varies(weights: Tensor, samples: int) -> bool:
     """Whether the means of the samples' weights differ, along each axis that may be that of the samples."""
     axes = (axis for axis, size in enumerate(weights.shape) if size == samples)
-    return all(differ(weights.movedim(axis, 0).reshape(samples, -1).mean(1).tolist()) for axis in axes)
+    return all(differ(weights.movedim(axis, 0).reshape(samples, -1).float().mean(1).tolist()) for axis in axes)

@@ -138,7 +138,7 @@ class LoopTerms:
 
         A worker `is_late` if its own loss has needed no comparison. It keeps the divisor that it has chosen.
         """
-        while True:
+        while True:  # at most twice
             message = [np.array(weights, np.float64).view(np.uint8), own.encode()]
             rows = await rendezvous.meet(Call.TERMS, record=[is_late, is_unclear], message=message)
             if rendezvous.is_aborted:

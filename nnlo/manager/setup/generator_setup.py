@@ -12,7 +12,7 @@ from typing import Any, TypeGuard
 import numpy as np
 
 from nnlo.combinations import OWN_SHARDS, refuse
-from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_broadcast, run_and_gather, run_on_all
+from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_gather, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import Data, count_batch, count_epoch_samples
 from nnlo.data.batches.stream_loader import StreamPartsLoader
@@ -394,8 +394,8 @@ async def _probe_on_workers(transport: Transport, job: JobPlan, data: Data) -> _
         data.batch_size = job.data.batch_size = max(await all_gather_object(transport, data.batch_size))
     if isinstance(data, PyDatasetData):
         data.shuffles = not job.config.keeps_order
-    if job.topology.workers == 1 and job.topology.leads[0] and not transport.shares_process:
-        await _compare_with_rank_zero(transport, job, data, probe)
+    if transport.size > 1 and not transport.shares_process:
+        await _compare_inputs(transport, job, data, probe)
     return probe
 
 
@@ -415,23 +415,35 @@ async def _refuse_different_orders(transport: Transport, job: JobPlan, data: Dat
     await _refuse_repeated_shards(transport, data, job.topology.leads, samples, summaries)
 
 
-async def _compare_with_rank_zero(transport: Transport, job: JobPlan, data: Data, probe: _GeneratorProbe) -> None:
-    """Raise DataError if a single worker has a shard by its MPI rank. Only rank 0 can show that."""
-    ranks = [0, job.topology.leads[0]]
+async def _compare_inputs(transport: Transport, job: JobPlan, data: Data, probe: _GeneratorProbe) -> None:
+    """Raise DataError for shards by the MPI rank that the workers' orders do not show.
+
+    A single worker is compared with rank 0. Several may have the same labels, as in data that are sorted by class.
+    """
     is_comparable = probe.in_turn and not (data.reads_files or data.shards_itself or isinstance(data, PyDatasetData))
-    own = probe.sample and is_comparable and [probe.samples, fingerprint((probe.sample.x, probe.sample.y))]
-    if not (of_worker := (await all_gather_object(transport, own))[ranks[1]]):
+    own = probe.sample and is_comparable and [probe.order, probe.samples, fingerprint((probe.sample.x, probe.sample.y))]
+    by_rank = await all_gather_object(transport, own)
+    ranks = [0, *job.topology.leads][-2:]
+    first, last = (by_rank[rank] for rank in ranks)
+    if not last or ranks[0] == ranks[1]:
         return
-    samples, first_batch = of_worker
+    order, samples, first_batch = last
 
-    def has_other_batch() -> bool:
+    def repeats_batch(rank: int) -> bool | None:
+        """On this rank, whether it reads the first batch of the last worker; None on others, and if it cannot read."""
         found: list[ProbeBatch | None] = []
-        with suppress(Exception), _keep_state(data), _as_worker(data):  # rank 0 need not be able to read the data
-            has_random_draws(lambda: found.append(read_first_batch(data)))
-        return any(one and not np.allclose(fingerprint((one.x, one.y)), first_batch) for one in found)
+        if transport.rank == rank:
+            with suppress(Exception), _keep_state(data), _as_worker(data):
+                has_random_draws(lambda: found.append(read_first_batch(data)))
+        return next((bool(np.allclose(fingerprint((one.x, one.y)), first_batch)) for one in found if one), None)
 
-    if await run_and_broadcast(transport, has_other_batch):
-        summaries = await _summarize_passes(transport, data, ranks, samples)
+    if job.topology.workers == 1:
+        is_suspect = False in await run_and_gather(transport, partial(repeats_batch, 0))
+    else:  # inputs that are augmented at random differ too, but do not repeat
+        differs = bool(first) and order is not None and first[0] == order and not np.allclose(first[2], first_batch)
+        is_suspect = differs and True in await run_and_gather(transport, partial(repeats_batch, ranks[1]))
+    if is_suspect:
+        summaries = [[inputs, []] for inputs, _ in await _summarize_passes(transport, data, ranks, samples)]
         if not has_same_samples(summaries):
             await _refuse_repeated_shards(transport, data, ranks, samples, summaries)
 

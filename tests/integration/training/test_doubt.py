@@ -69,6 +69,16 @@ def test_weights_may_have_a_negative_sum_in_a_part():
     assert not assert_as_plain(as_step(mean_with_signed_weights), make_loader())
 
 
+def test_a_step_whose_divisor_is_nan_is_skipped():
+    def criterion(v):
+        weights = v.weights * (1 if v.known.all() else torch.nan)
+        return (v.errors.sum(1) * weights).sum() / weights.sum()
+
+    first_batch = DataLoader(TensorDataset(*make_loader().dataset[:16]), 16)
+    expected, _ = train_plainly(as_step(criterion), loader=first_batch)
+    torch.testing.assert_close(fit(as_step(criterion), make_loader())[0], expected)
+
+
 def test_weights_that_cancel_in_a_part_still_count():
     def criterion(v):
         weights = torch.where(v.known, 1.0, v.classes.new_tensor([2, -2, 1, -1, 0]).double().repeat(4)[: len(v.x)])

@@ -20,7 +20,7 @@ from nnlo.torch_compat import (
     read_nll_divisor,
 )
 
-#: A float, or the divisor of a cross entropy: a tensor on a device, or NaN if it lies within a checkpoint.
+#: A float, or the divisor of a cross entropy: a tensor, if it lies on a device.
 Number: TypeAlias = Any
 #: The factor of a term that nothing multiplies, which is told from a factor that happens to be 1.
 ONE = 1.0
@@ -63,6 +63,7 @@ class Term:
         count: For a sum that the user's code divides, that divisor alone; else None.
         inner_count: For a sum whose elements the user's code divides, that divisor; else None.
         is_tensor: Whether the one of these two that it has is a tensor.
+        is_checkpointed: Whether its `divisor` lacks that of its cross entropy, which lies within a checkpoint.
         masks: The constants by which its elements are multiplied; None for one within a checkpoint.
         ends: The nodes at which the walk below it has ended.
         dividers: The nodes within it whose backward pass gives NaN if it has no rows.
@@ -80,6 +81,7 @@ class Term:
     count: float | None = None
     inner_count: float | None = None
     is_tensor: bool = False
+    is_checkpointed: bool = False
     masks: list[Tensor | None] = field(default_factory=list)
     ends: list[Any] = field(default_factory=list)
     dividers: list[Any] = field(default_factory=list)
@@ -169,7 +171,7 @@ class Form:
     @property
     def checkpointed(self) -> list[Term]:
         """The terms that lack their divisor, since it is that of a cross entropy within a checkpoint."""
-        return [term for term in self.pieces if type(term.divisor) is float and math.isnan(term.divisor)]
+        return [term for term in self.pieces if term.is_checkpointed and term.divisor is not None]
 
     def run_checkpoint(self, times: int) -> None:
         """Read the divisor of the only `checkpointed` term. That takes the memory of one output, and spares a refusal.
@@ -179,12 +181,7 @@ class Form:
         if len(terms := self.checkpointed) == 1 and terms[0].name in nodes.CROSS_ENTROPIES:
             with suppress(RuntimeError):
                 divisors = [float(read_nll_divisor(terms[0].node)[0]) for _ in range(times)]
-                terms[0].divisor = terms[0].path.divisor * divisors[0]
-
-    def give_up_checkpoints(self) -> None:
-        """Note that the form `hides_divisor` if any term is still `checkpointed`."""
-        for term in self.checkpointed:
-            term.divisor, self.hides_divisor = 1.0, True
+                terms[0].divisor, terms[0].is_checkpointed = terms[0].path.divisor * divisors[0], False
 
     @property
     def counted(self) -> list[Term]:

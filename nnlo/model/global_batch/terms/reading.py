@@ -263,7 +263,8 @@ def _read_loss_divisor(node: Any, name: str, term: Term) -> Number | None:
     if has_nll_weights(node):
         term.dividers.append(node)
     total = saved_argument(node, "total_weight")
-    return math.nan if total is None else _read_number(total) if total.is_cpu else total
+    term.is_checkpointed |= total is None
+    return 1.0 if total is None else _read_number(total) if total.is_cpu else total
 
 
 def _read_factor(node: Any, term: Term) -> float:

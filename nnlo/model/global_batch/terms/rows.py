@@ -111,6 +111,8 @@ def _counts_all_rows(node: Any, count: float, samples: int, history: CountHistor
     for mask in map(read_mask, nodes.list_last_nodes(node)):
         if mask is None or mask.shape[:1] not in (rows, (samples,)) or not mask.dim():
             continue
+        if 0 < abs(count) < 1 and mask.is_floating_point() and (mask * (1 - mask)).any():  # a sum of small weights
+            return True
         may_be_chance = count == 1 and history.has_other_weights and mask.count_nonzero() > 1
         if abs(count) >= _EPSILON and not may_be_chance and math.isclose(mask.sum().item(), count, rel_tol=_EPSILON):
             return True

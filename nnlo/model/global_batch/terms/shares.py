@@ -50,6 +50,7 @@ class LossSummary(NamedTuple):
         follows_samples: Whether all its terms would be right if the parts counted by their samples.
         has_pieces: 1 if that has been so in all steps of its worker, and 2 if it has also seen a piece of a mean.
         hides: 1 if a checkpoint holds a factor of the loss, and 2 if one holds a divisor.
+        needs_device: Whether some of its divisors still lie on a device.
         numbers: The `list_numbers` of its counted terms, one term after the other; NaN for those on a device.
     """
 
@@ -65,6 +66,7 @@ class LossSummary(NamedTuple):
     follows_samples: float = 1.0
     has_pieces: float = 0.0
     hides: float = 0.0
+    needs_device: float = 0.0
     numbers: Sequence[float] = ()
 
     def encode(self) -> Bytes:
@@ -102,11 +104,6 @@ class LossSummary(NamedTuple):
         return self.hides > 1 or any(self.suspicions)
 
     @property
-    def needs_device(self) -> bool:
-        """Whether some of its numbers are missing."""
-        return math.isnan(sum(self.numbers))
-
-    @property
     def is_blank(self) -> bool:
         return self.layout < 0
 
@@ -141,7 +138,6 @@ class Summariser:
     def __call__(self, form: Form, weight: float, rows: float, witness: float = math.nan) -> LossSummary:
         if form.is_blank or not form.samples:
             return LossSummary(form.samples, weight, rows, -1)
-        form.give_up_checkpoints()
         layout = form.layout
         repeats = 0.0 if layout in self._fixed_layouts else count_repeats(form)
         if not repeats:
@@ -157,7 +153,8 @@ class Summariser:
             is_finite=not form.value.is_cpu or math.isfinite(form.value.item()),
             follows_samples=follows_samples,
             has_pieces=self._has_followed_samples * (1 + self._has_seen_piece),
-            hides=2 if form.hides_divisor else form.hides_factor,
+            hides=2 if form.hides_divisor or form.checkpointed else form.hides_factor,
+            needs_device=any(isinstance(term.divisor, Tensor) for term in form.counted),
             numbers=[math.nan if isinstance(number, Tensor) else number for number in list_numbers(form, histories)],
         )
 

@@ -32,7 +32,7 @@ def summarise_result(
     if result.counted is not None and len(counted) == 1 and counted[0].name in CROSS_ENTROPIES:
         term = counted[0]
         if isinstance(term.divisor, Tensor) or form.checkpointed:  # the step has it already
-            term.divisor = term.path.divisor * float(result.weight or 0)
+            term.divisor, term.is_checkpointed = term.path.divisor * float(result.weight or 0), False
     if reads_devices:
         form.read_devices()
     weight = rows = form.samples if result.weight is None else result.weight
