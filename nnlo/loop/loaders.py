@@ -100,7 +100,8 @@ class PreparedLoader(ShardedLoader):
     def keep_generators(self) -> Iterator[None]:
         shared = None if self.get_loop().has_ended else self._source.generator
         with save_loop_generators(self.loader), shared.undo_draws() if shared else nullcontext():
-            yield
+            with self._fetcher.shard_scores.ignoring():
+                yield
 
     def join_shards(self, dtype: torch.dtype, predicts: bool, allows_shard: bool) -> object:
         return join_shards(self._source, dtype, predicts, allows_shard)
@@ -162,6 +163,7 @@ class Fetcher:
         self._warnings = progress.warnings
         self._options = options
         self.status = LoopStatus(progress)
+        self.shard_scores = progress.state.shard_scores
         self.splitter = options.splitter
         self._thread = threading.current_thread()
         self._staging = None if self._driver.device.type == "cpu" else Staging(self._driver.device)
@@ -575,7 +577,7 @@ class Fetcher:
             if not iterator.is_joined:
                 self._iterators.unjoined = iterator
             if self._state.objects.modules and not (self._state.is_in_train_mode or iterator.is_threaded):
-                self._state.shard_scores.add(iterator)
+                self.shard_scores.add(iterator)
         iterator.note_caches()
         iterator.state = IteratorState.EXHAUSTED
         if ends_pass:

@@ -98,7 +98,8 @@ def body_all_ranks_of_a_block_train_and_outlive_errors(comm, block_size, transpo
         place = "validation"
         if model.training:
             place = "last worker" if info.id + 1 == info.num_workers else "other worker"
-        if info.epoch and model.fault == place:
+        # The step 5 begins with a trial, after whose error the first worker would compute all batches.
+        if info.epoch and model.fault == place and not (model.training and info.step == 5):
             raise ValueError(place)
         return nn.functional.cross_entropy(model(batch[0]), batch[1])
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from nnlo.comm.unasked_group import count_script_collectives
@@ -36,6 +38,15 @@ class ShardScores:
         if iterator.queue.samples and not iterator.is_combined:
             self._open.append(iterator)
             self.is_waiting = True
+
+    @contextmanager
+    def ignoring(self) -> Iterator[None]:
+        """A context for passes of nnlo's own calls, which say themselves if they cover only a shard."""
+        earlier = list(self._open)
+        try:
+            yield
+        finally:
+            self._open = earlier
 
     def note_combination(self, reading: LoaderIterator | None) -> None:
         """Note a collective call of the script, within the pass that it is `reading`, or after all passes."""
