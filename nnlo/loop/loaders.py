@@ -99,9 +99,9 @@ class PreparedLoader(ShardedLoader):
     @contextmanager
     def keep_generators(self) -> Iterator[None]:
         shared = None if self.get_loop().has_ended else self._source.generator
-        with save_loop_generators(self.loader), shared.undo_draws() if shared else nullcontext():
-            with self._fetcher.shard_scores.ignoring():
-                yield
+        undoing = shared.undo_draws() if shared else nullcontext()
+        with save_loop_generators(self.loader), undoing, self._fetcher.shard_scores.ignoring():
+            yield
 
     def join_shards(self, dtype: torch.dtype, predicts: bool, allows_shard: bool) -> object:
         return join_shards(self._source, dtype, predicts, allows_shard)
