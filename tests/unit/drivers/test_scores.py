@@ -166,7 +166,9 @@ def test_trained_rows_are_refused_and_an_unknown_split_gets_a_warning(capsys):
     with pytest.raises(OptionsError, match="trained on all rows"):
         evaluate("mlp_t_weights.pt", *SPLIT)
     torch.save(dict(torch.load("mlp_t_weights.pt")), "bare.pt")
-    evaluate("bare.pt", *SPLIT)
+    with pytest.raises(OptionsError, match="give the --seed of their training"):
+        evaluate("bare.pt", *SPLIT)
+    evaluate("bare.pt", *SPLIT, "--seed", "0")
     assert "and --seed, now 0," in capsys.readouterr().err
 
 
@@ -181,7 +183,7 @@ def test_own_datasets_are_scored_without_a_warning_about_the_seed(capsys):
     Path("own.py").write_text(
         "import torch\n"
         "def get_model(): return torch.nn.Linear(8, 4)\n"
-        "def get_datasets(): return [(torch.randn(9, 8), torch.arange(9) % 4) for _ in range(2)]\n"
+        "def get_datasets(): return [(torch.eye(9, 8) + shift, torch.arange(9) % 4) for shift in (0, 1)]\n"
     )
     torch.save(nn.Linear(8, 4).state_dict(), "bare.pt")
     for seed in ([], ["--seed", "0"]):
@@ -317,5 +319,7 @@ def test_other_data_are_split_as_the_user_says(rows):
     run_driver(*SPLIT, "--epochs", "1")
     torch.save(dict(torch.load("mlp_t_weights.pt")), "bare.pt")
     Path("train.list").write_text("test.h5\n")
-    stored, bare = (evaluate(name, "--train-split", "0.5") for name in ("mlp_t_weights.pt", "bare.pt"))
+    stored, bare = (
+        evaluate(*flags, "--train-split", "0.5") for flags in (["mlp_t_weights.pt"], ["bare.pt", "--seed", "0"])
+    )
     assert stored["val_loss"] == bare["val_loss"]
