@@ -147,10 +147,11 @@ class Summariser:
         follows_samples, has_piece = inspect_pieces(form)
         self._has_followed_samples &= follows_samples
         self._has_seen_piece |= has_piece
+        lacks_rows = any(type(term.divisor) is float and not term.divisor for term in form.counted)  # worth a wait
         return LossSummary(
             *(form.samples, weight, rows, layout, repeats, witness, sum(columns) if columns else math.nan),
             needs_samples=any(term.divisor is None and term.name not in _PENALTIES for term in form.terms),
-            is_finite=not form.value.is_cpu or math.isfinite(form.value.item()),
+            is_finite=not (form.value.is_cpu or lacks_rows) or math.isfinite(form.value.item()),
             follows_samples=follows_samples,
             has_pieces=self._has_followed_samples * (1 + self._has_seen_piece),
             hides=2 if form.hides_divisor or form.checkpointed else form.hides_factor,
