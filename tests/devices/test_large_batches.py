@@ -49,7 +49,7 @@ def test_fit_uploads_from_a_few_pinned_blocks_without_a_copy(split_batches, vali
         return model(batch[0][:, :1]).sum()
 
     def note_upload(staging, target, host, may_change=True):
-        if host.nbytes > 1 << 20:
+        if host.nbytes > 1 << 20 and len(host) == 4:  # the probes take up to three samples
             needs_copy.append(may_change or not host.is_pinned())
         start_upload(staging, target, host, may_change)
 

@@ -6,6 +6,7 @@ import copy
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from queue import Queue
 from typing import Any
 
 import h5py
@@ -222,8 +223,8 @@ def test_code_and_data_that_are_on_the_device_train_as_on_the_cpu(ranks: int | N
     def train(place: torch.device) -> nn.Module:
         torch.manual_seed(0)
         model, teacher = plain(), nn.Linear(8, 4).to(place)
-        seen = []
-        model.register_forward_pre_hook(lambda _, inputs: seen.append((inputs[0].device, len(inputs[0]))))
+        calls = Queue()  # unlike a list, it keeps what the probes add
+        model.register_forward_pre_hook(lambda _, inputs: calls.put((inputs[0].device, len(inputs[0]))))
 
         def step(model: nn.Module, batch: Any) -> Tensor:
             output = model(batch[0].to(place) + torch.ones(8, device=place))
@@ -231,6 +232,7 @@ def test_code_and_data_that_are_on_the_device_train_as_on_the_cpu(ranks: int | N
 
         comm = ranks and VirtualWorld(ranks)
         fit(model, place, (X.to(place), Y.to(place)), step=step, comm=comm, synchronous=True)
+        seen = list(calls.queue)
         assert seen[0] == (place, 2)
         assert {where for where, _ in seen} == {place}
         return model
