@@ -6,7 +6,6 @@ import copy
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from queue import Queue
 from typing import Any
 
 import h5py
@@ -219,12 +218,11 @@ def test_a_model_and_a_loss_that_are_on_the_device_stay_there(device: torch.devi
 
 
 @pytest.mark.parametrize("ranks", [None, 3], ids=["one process", "virtual ranks"])
-def test_code_and_data_that_are_on_the_device_train_as_on_the_cpu(ranks: int | None, device: torch.device) -> None:
+def test_code_and_data_that_are_on_the_device_train_as_on_the_cpu(ranks, device, capsys):
     def train(place: torch.device) -> nn.Module:
         torch.manual_seed(0)
         model, teacher = plain(), nn.Linear(8, 4).to(place)
-        calls = Queue()  # unlike a list, it keeps what the probes add
-        model.register_forward_pre_hook(lambda _, inputs: calls.put((inputs[0].device, len(inputs[0]))))
+        model.register_forward_pre_hook(lambda _, inputs: print(inputs[0].device, len(inputs[0])))  # also in probes
 
         def step(model: nn.Module, batch: Any) -> Tensor:
             output = model(batch[0].to(place) + torch.ones(8, device=place))
@@ -232,9 +230,9 @@ def test_code_and_data_that_are_on_the_device_train_as_on_the_cpu(ranks: int | N
 
         comm = ranks and VirtualWorld(ranks)
         fit(model, place, (X.to(place), Y.to(place)), step=step, comm=comm, synchronous=True)
-        seen = list(calls.queue)
-        assert seen[0] == (place, 2)
-        assert {where for where, _ in seen} == {place}
+        seen = [line.split() for line in capsys.readouterr().out.splitlines()]
+        assert seen[0] == [str(place), "2"]
+        assert {where for where, _ in seen} == {str(place)}
         return model
 
     torch.testing.assert_close(train(device).state_dict(), train(torch.device("cpu")).state_dict())
