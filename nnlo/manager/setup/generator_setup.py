@@ -394,7 +394,7 @@ async def _probe_on_workers(transport: Transport, job: JobPlan, data: Data) -> _
         data.batch_size = job.data.batch_size = max(await all_gather_object(transport, data.batch_size))
     if isinstance(data, PyDatasetData):
         data.shuffles = not job.config.keeps_order
-    if transport.size > 1 and not transport.shares_process:
+    if transport.size > 1:
         await _compare_inputs(transport, job, data, probe)
     return probe
 
@@ -422,7 +422,8 @@ async def _compare_inputs(transport: Transport, job: JobPlan, data: Data, probe:
     """
     is_comparable = probe.in_turn and not (data.reads_files or data.shards_itself or isinstance(data, PyDatasetData))
     own = probe.sample and is_comparable and [probe.order, probe.samples, fingerprint((probe.sample.x, probe.sample.y))]
-    by_rank = await all_gather_object(transport, own)
+    is_alone = job.topology.workers == 1 and transport.shares_process  # rank 0 then has the worker's data
+    by_rank = await all_gather_object(transport, not is_alone and own)
     ranks = [0, *job.topology.leads][-2:]
     first, last = (by_rank[rank] for rank in ranks)
     if not last or ranks[0] == ranks[1]:
