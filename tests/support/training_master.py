@@ -199,7 +199,8 @@ def stored_runs(folder):
 
 class OwnShard(IterableDataset):
     def __iter__(self):
-        return (TRAIN[row] for row in range(COMM.rank, 48, 3))
+        info = nnlo.get_worker_info()
+        return (TRAIN[row] for row in (range(info.id, 48, info.num_workers) if info else range(48)))
 
 
 class ShardInGroup(IterableDataset):
