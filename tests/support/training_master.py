@@ -197,10 +197,12 @@ def stored_runs(folder):
     assert fit(**stored)[1]["arguments"]["mode"] == "downpour"
 
 
-class OwnShard(IterableDataset):
+class FreshSamples(IterableDataset):
     def __iter__(self):
-        info = nnlo.get_worker_info()
-        return (TRAIN[row] for row in (range(info.id, 48, info.num_workers) if info else range(48)))
+        x, y = TRAIN[0]
+        generator = torch.Generator()
+        generator.seed()
+        return ((x + torch.rand(x.shape, generator=generator), y) for _ in range(16))
 
 
 class ShardInGroup(IterableDataset):
@@ -214,7 +216,7 @@ def refused(folder):
     check(False, False, batch_shares=[3, 1])
     check(True, True, batch_shares=[3, 1, 2])
     check(False, False, val_data=ShardInGroup())
-    history = fit(data=OwnShard(), batch=4)[1]
+    history = fit(data=FreshSamples(), batch=4)[1]
     assert history["arguments"]["mode"] == "downpour" and "processes" not in history
     with pytest.raises(OptionsError, match="4 shares for 2 workers"):
         fit(batch_shares=[1, 1, 1, 1])
