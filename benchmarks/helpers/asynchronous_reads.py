@@ -75,7 +75,7 @@ def simulate_epoch(megabytes: int, workers: int, mode: str, slowdown: int, has_s
     with (
         tempfile.TemporaryDirectory() as root,
         patch("nnlo.data.buffer.KEPT_BYTES", 0),
-        patch("nnlo.manager.data_setup.BUFFER_BYTES", BUFFER_BYTES // image_bytes * TINY_BYTES),
+        patch("nnlo.manager.data_setup.buffers.BUFFER_BYTES", BUFFER_BYTES // image_bytes * TINY_BYTES),
         patch("nnlo.manager.order.sample_order._allows_shares", return_value=has_shares),
     ):
         with h5py.File(f"{root}/tiny.h5", "w") as file:

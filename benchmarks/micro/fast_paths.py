@@ -21,8 +21,10 @@ from helpers.workloads import WORKLOADS, Workload
 from torch import Tensor
 
 from nnlo.algos.vote import BinnedVote, BinnedVoteOptions
-from nnlo.model import BatchGradient, Metric, get_loss, get_metrics, step
+from nnlo.model import BatchGradient, Metric, get_loss, get_metrics
 from nnlo.model.backward.flat_grad import DIRECT_LINEAR_GRAD
+from nnlo.model.batch_step import StepResult
+from nnlo.model.step import gradient_step
 from nnlo.optim import OptimizerSpec
 from nnlo.runtime.memory import keep_freed_memory
 from nnlo.tensors.flat import FlatModel, Layout
@@ -42,9 +44,9 @@ def measure_seconds(work: Callable[[], object]) -> float:
 
 
 def add_sums_with_torch(
-    sums: Tensor, value: Tensor, result: step.StepResult, metrics: Sequence[Metric], names: Sequence[str], weight: float
+    sums: Tensor, value: Tensor, result: StepResult, metrics: Sequence[Metric], weight: float
 ) -> None:
-    """The same bits as `step._add_sums` on a CPU, by torch's calls; `alpha` would round float64 differently."""
+    """The same bits as `add_sums` on a CPU, by torch's calls; `alpha` would round float64 differently."""
     sums[0].add_(value.detach().double() * weight)
     for index, metric in enumerate(metrics, 1):
         sums[index].add_(metric(result.output.detach(), result.labels))
@@ -76,7 +78,7 @@ class Batch:
 
     def time_sums(self, in_python: bool) -> float:
         """The time of a gradient; `in_python`: loss and accuracy are added up without torch."""
-        with nullcontext() if in_python else mock.patch.object(step, "_add_sums", add_sums_with_torch):
+        with nullcontext() if in_python else mock.patch.object(gradient_step, "add_sums", add_sums_with_torch):
             return self.time_gradient(True)
 
     def time_vote(self, integers: bool) -> float:

@@ -17,7 +17,7 @@ from nnlo.errors import OptionsError
 from nnlo.lidar import Drive, Survey
 from nnlo.lidar.maps import predict_density
 from nnlo.model.replica import evaluate_on_device
-from nnlo.model.step import eval_without_grad
+from nnlo.model.step.modes import eval_without_grad
 from nnlo.options import Options, option
 from nnlo.storage.io.weights import copy_state_dict
 from nnlo.training.callbacks import Logs

@@ -36,7 +36,7 @@ from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.lidar import Drive, Survey
 from nnlo.logs import SearchWarnings
 from nnlo.manager import MPIManager
-from nnlo.manager.data_setup import plan_training_data
+from nnlo.manager.data_setup.training import plan_training_data
 from nnlo.manager.order.separate_files import list_training_files, refuse_shared_rows
 from nnlo.manager.provenance import fingerprint_data
 from nnlo.manager.result import TrainedModel

@@ -32,7 +32,7 @@ from nnlo.model.losses import find_keras_loss, is_library_loss
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.metrics import ClassificationMetric, CustomMetric, ObjectMetric
 from nnlo.model.replica import batch_on_device
-from nnlo.model.step import eval_mode
+from nnlo.model.step.modes import eval_mode
 from nnlo.optim.spec import MODEL_OPTIMIZER
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.named import parameter_dtype

@@ -30,7 +30,8 @@ from nnlo.landscape.objective import Objective, Point, read_point
 from nnlo.landscape.options import LandscapeOptions
 from nnlo.manager import MPIManager
 from nnlo.manager.data_cache import copy_to_cache
-from nnlo.manager.data_setup import order_columns, plan_training_data
+from nnlo.manager.data_setup.readers import order_columns
+from nnlo.manager.data_setup.training import plan_training_data
 from nnlo.manager.devices import assign_devices
 from nnlo.manager.order.separate_files import list_training_files
 from nnlo.manager.setup.own_model import build_model

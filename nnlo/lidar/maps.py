@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from nnlo.lidar.floor_plan import Points
 from nnlo.lidar.survey import Drive, Survey
 from nnlo.model import Loss
-from nnlo.model.step import eval_without_grad
+from nnlo.model.step.modes import eval_without_grad
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.training.callbacks import Logs
 from nnlo.training.nodes import NodeCallback

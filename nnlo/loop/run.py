@@ -462,7 +462,7 @@ class Run:
 
     @cached_property
     def _accumulator(self) -> Callable[[Callable[[Any], Any], Any, bool], Any]:
-        from nnlo.loop.stepping.accumulation import Accumulator
+        from nnlo.loop.stepping.accumulation.accumulator import Accumulator
 
         return Accumulator(self._collectives, self._stepping)
 

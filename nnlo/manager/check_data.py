@@ -27,7 +27,8 @@ from nnlo.data.plan import ProbeBatch
 from nnlo.data.schema import FileSummary, Schema
 from nnlo.errors import DataError, OptionsError
 from nnlo.manager.data_probe import SAMPLE_ROWS, Inspection, inspect_files
-from nnlo.manager.data_setup import copy_for_worker, plan_training_data
+from nnlo.manager.data_setup.readers import copy_for_worker
+from nnlo.manager.data_setup.training import plan_training_data
 from nnlo.manager.setup.own_model import borrow_model
 from nnlo.manager.setup.probe import adapt_to_facts, probe_training
 from nnlo.manager.weighting import resolve_weights, weighted_loss

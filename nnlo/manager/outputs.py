@@ -13,10 +13,10 @@ from torch import nn
 from nnlo.errors import DataError, describe_error
 from nnlo.logs import LOG, RunWarnings
 from nnlo.manager.data_probe import read_first_batch
-from nnlo.manager.data_setup import unsharded_copy
+from nnlo.manager.data_setup.readers import unsharded_copy
 from nnlo.manager.export.exporter import make_exporter
 from nnlo.manager.guard import JobGuard
-from nnlo.model.step import eval_without_grad
+from nnlo.model.step.modes import eval_without_grad
 from nnlo.reporting.files import OutputFiles
 from nnlo.reporting.plots.style import add_heading, open_figure, try_drawing
 from nnlo.reporting.profiling.timeline import RankSpans, write_timeline

@@ -21,7 +21,7 @@ from nnlo.data.plan import TrainingDataPlan
 from nnlo.data.split import split_index
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import read_first_batch, reads_with_rank_zero
-from nnlo.manager.data_setup import unsharded_copy
+from nnlo.manager.data_setup.readers import unsharded_copy
 from nnlo.manager.order.generator_state import LoaderState
 from nnlo.manager.weighting import has_balanced_weights, weighting_of
 from nnlo.model import ModelBuilder, ModelPytorch

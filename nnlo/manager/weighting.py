@@ -24,7 +24,8 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import raise_if_io_error
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import add_data_hint, read_first_batch, read_first_rows, read_on_all, reads_with_rank_zero
-from nnlo.manager.data_setup import index_training_data, require_samples, unsharded_copy
+from nnlo.manager.data_setup.readers import unsharded_copy
+from nnlo.manager.data_setup.samples import index_training_data, require_samples
 from nnlo.model import Loss
 from nnlo.model.batch_step import BatchStep, StepResult
 from nnlo.model.checks import check_result, run_step, with_input_names
@@ -33,7 +34,7 @@ from nnlo.model.inspect.state import SavedState, preserve_state
 from nnlo.model.label_weights import BALANCED, LabelForm, Weighting, balanced_class_weights
 from nnlo.model.own_loss import find_label_name
 from nnlo.model.replica import batch_on_device, place_objective, try_on_device
-from nnlo.model.step import eval_mode
+from nnlo.model.step.modes import eval_mode
 from nnlo.model.weighted_loss import LabelWeightedLoss, OutputScale, apply_weighting
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.placement import device_of

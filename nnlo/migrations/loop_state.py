@@ -14,7 +14,7 @@ from nnlo.loop.data.shards import WorkerRank
 from nnlo.loop.data.source import FIRST, LoaderSource
 from nnlo.loop.objects import LoopObjects
 from nnlo.loop.state import LoopState
-from nnlo.manager.data_setup import DATASET_ORDER
+from nnlo.manager.data_setup.datasets import DATASET_ORDER
 from nnlo.migrations.compiled_names import rename_modules
 from nnlo.migrations.passes import upgrade_pool
 from nnlo.migrations.schedules import infer_start, name_start

@@ -8,7 +8,8 @@ from nnlo.model.metrics import METRICS, Metric, get_metrics
 from nnlo.model.precision import AMP, check_amp, get_amp
 from nnlo.model.scores.whole_set import WholeSetMetric
 from nnlo.model.source import load_model, ready_made
-from nnlo.model.step import GradientStep, evaluate
+from nnlo.model.step.evaluation import evaluate
+from nnlo.model.step.gradient_step import GradientStep
 from nnlo.model.user_code import user_code
 from nnlo.model.weight_files import load_weights
 

@@ -30,7 +30,7 @@ from nnlo.model.labels import (
 from nnlo.model.losses import LOSSES, Loss
 from nnlo.model.metrics import CustomMetric, Metric, batch_metrics
 from nnlo.model.scores.dataset_metrics import MetricAccumulators
-from nnlo.model.step import eval_mode, training_mode
+from nnlo.model.step.modes import eval_mode, training_mode
 from nnlo.model.weighted_loss import WeightedLoss
 from nnlo.runtime.out_of_memory import OutOfDeviceMemory
 from nnlo.tensors.structure import copy_trial_batch, list_arrays, map_tensors

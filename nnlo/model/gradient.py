@@ -13,7 +13,7 @@ from nnlo.model.batch_step import StepResult
 from nnlo.model.losses import Loss
 from nnlo.model.metrics import Metric
 from nnlo.model.precision import ScaledStep
-from nnlo.model.step import GradientStep
+from nnlo.model.step.gradient_step import GradientStep
 from nnlo.tensors.flat import Layout
 
 if TYPE_CHECKING:

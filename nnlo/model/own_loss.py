@@ -15,7 +15,7 @@ from nnlo.model.batch_step import IGNORED_LABEL, BatchStep, BatchWeight, StepRes
 from nnlo.model.inputs import list_label_keywords
 from nnlo.model.inspect.cross_entropies import TargetRecorder
 from nnlo.model.inspect.state import SavedState
-from nnlo.model.step import eval_without_grad
+from nnlo.model.step.modes import eval_without_grad
 from nnlo.tensors.structure import clone_batch
 
 

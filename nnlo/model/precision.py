@@ -15,7 +15,8 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
-from nnlo.model.step import GradientStep, eval_mode, training_mode
+from nnlo.model.step.gradient_step import GradientStep
+from nnlo.model.step.modes import eval_mode, training_mode
 from nnlo.registry import Registry
 from nnlo.runtime.out_of_memory import OutOfDeviceMemory
 from nnlo.tensors.named import parameter_dtype

@@ -12,7 +12,7 @@ from torch import nn
 from nnlo.errors import OptionsError, describe_error
 from nnlo.model.losses import Loss
 from nnlo.model.metrics import DatasetMetric, Metric
-from nnlo.model.step import evaluate
+from nnlo.model.step.evaluation import evaluate
 from nnlo.observer import Observer
 from nnlo.runtime.accelerator import use_device
 from nnlo.runtime.watchdog import watched_batches

@@ -43,7 +43,7 @@ from nnlo.model.inspect.kernel_asserts import catch_kernel_asserts
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.precision import refuse_idle_amp
 from nnlo.model.replica import place_model
-from nnlo.model.step import eval_without_grad
+from nnlo.model.step.modes import eval_without_grad
 from nnlo.model.weight_files import get_trained_names
 from nnlo.open_loop import find_unfinished_loop
 from nnlo.prediction.inputs import Chunk, DatasetInputs, FileInputs, split_into_chunks

@@ -31,7 +31,7 @@ from nnlo.data.sources import (
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG, announce, announce_if_slow, warn_once
 from nnlo.manager import MPIManager
-from nnlo.manager.data_setup import DATASET_ORDER
+from nnlo.manager.data_setup.datasets import DATASET_ORDER
 from nnlo.manager.manager import keep_warnings
 from nnlo.manager.order.separate_files import list_training_files
 from nnlo.model import load_model

@@ -20,7 +20,7 @@ from nnlo.comm import inside_job
 from nnlo.errors import LauncherLost, NnloError, OptionsError, PeerLost, StrandedError, TrainingError
 from nnlo.logs import LOG
 from nnlo.model.inspect.uses import record_assignments, record_calls
-from nnlo.model.step import eval_mode
+from nnlo.model.step.modes import eval_mode
 from nnlo.model.user_code import user_code
 from nnlo.runtime.forks import EndForks
 from nnlo.runtime.status import supervised_status

@@ -51,7 +51,7 @@ class TrainingKind:
     where_to_evaluate = "in on_test_end, and set how often that is called by validate_every"
 
     # A custom loop has a method of each of these names. It takes the place of the code that is named for `fit`.
-    plan_data: Callable[..., Any] | None = None  # `plan_training_data` in manager/data_setup.py
+    plan_data: Callable[..., Any] | None = None  # `plan_training_data` in manager/data_setup/training.py
     describe_length: Callable[[], str] | None = None  # `describe_epoch_steps` in manager/schedule_check.py
     count_epoch: Callable[[], tuple[int, int | None]] | None = None  # the counts in `describe_fewer_steps` there
     make_peer_coordinator: Callable[..., Any] | None = None  # `PeerCoordinator` or `GossipCoordinator`

@@ -24,6 +24,6 @@ An evaluation (`nnlo.evaluate`, `--evaluate`, `--test-data` and `MPIManager.eval
 2. `evaluate.Evaluator` sets up the devices, the model, the data and the class weights.
 3. `scoring.RankScoring` adapts the step to the model, and makes the pass.
 
-The class `Evaluation` in `model/step.py` keeps the sums. Some passes use that class without a `Scorer`: the pieces of
+The class `Evaluation` in `model/step/` keeps the sums. Some passes use that class without a `Scorer`: the pieces of
 `dispatcher`, the validator's trial, `--worker-accuracy`, loss landscapes, and the results of DiNNO's experiments.
 """

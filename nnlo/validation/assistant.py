@@ -15,7 +15,8 @@ from nnlo.comm.messages import Header, Kind
 from nnlo.data.loader import BatchLoader
 from nnlo.errors import PeerLost, TrainingError, describe_error
 from nnlo.io_errors import raise_if_io_error
-from nnlo.model.step import Evaluation, eval_without_grad
+from nnlo.model.step.evaluation import Evaluation
+from nnlo.model.step.modes import eval_without_grad
 from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import has_random_draws
 from nnlo.storage.serialize import serialize

@@ -25,7 +25,7 @@ from nnlo.comm.base import Transport, Waitable
 from nnlo.errors import PeerLost
 from nnlo.model.inspect.saved_tensors import LARGE
 from nnlo.model.inspect.step_state import get_step_state
-from nnlo.model.step import eval_mode
+from nnlo.model.step.modes import eval_mode
 from nnlo.roles.attributes import AttributeFollower
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.failures import FailureDetector

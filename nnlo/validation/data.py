@@ -24,16 +24,11 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import raise_if_io_error, suppress_bad_file
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import Inspection, choose_reading, count_dataset, count_files, read_first_rows, read_on_all
-from nnlo.manager.data_setup import (
-    copy_for_worker,
-    count_buffer_capacity,
-    count_least_window,
-    order_columns,
-    plan_training_data,
-    require_full_batch,
-    require_samples,
-    select_classes_on_all,
-)
+from nnlo.manager.data_setup.buffers import count_buffer_capacity, count_least_window
+from nnlo.manager.data_setup.classes import select_classes_on_all
+from nnlo.manager.data_setup.readers import copy_for_worker, order_columns
+from nnlo.manager.data_setup.samples import require_full_batch, require_samples
+from nnlo.manager.data_setup.training import plan_training_data
 from nnlo.manager.provenance import check_held_out, fingerprint_training_data
 from nnlo.manager.setup.generator_setup import plan_generator_validation
 from nnlo.model import ModelPytorch

@@ -22,7 +22,8 @@ from nnlo.errors import PeerLost
 from nnlo.logs import LOG
 from nnlo.model import Loss, Metric
 from nnlo.model.inspect.fingerprint import describe_state
-from nnlo.model.step import BatchScore, Evaluation, eval_mode
+from nnlo.model.step.evaluation import BatchScore, Evaluation
+from nnlo.model.step.modes import eval_mode
 from nnlo.runtime.watchdog import VALIDATION, watched
 from nnlo.storage.serialize import deserialize
 from nnlo.tensors.flat import HEADER_BYTES, Arena, Layout

@@ -36,7 +36,7 @@ from nnlo.data.sources import find_names
 from nnlo.errors import OptionsError, describe_error
 from nnlo.logs import LOG, warn_once
 from nnlo.manager.data_cache import copy_to_cache
-from nnlo.manager.data_setup import order_columns
+from nnlo.manager.data_setup.readers import order_columns
 from nnlo.manager.devices import take_devices
 from nnlo.manager.export.exporter import make_exporter
 from nnlo.manager.setup.lightning import attach_stand_ins

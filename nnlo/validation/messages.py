@@ -14,7 +14,7 @@ from torch import Tensor
 from nnlo.errors import describe_error
 from nnlo.model.batch_step import StepResult
 from nnlo.model.metrics import DatasetMetric, Metric
-from nnlo.model.step import BatchScore
+from nnlo.model.step.evaluation import BatchScore
 from nnlo.storage.serialize import Tree, save_to_bytes
 from nnlo.tensors.named import compute_checksum
 from nnlo.tensors.placement import HOST, sum_dtype

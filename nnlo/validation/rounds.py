@@ -27,7 +27,7 @@ from nnlo.comm.messages import Kind
 from nnlo.data.loader import Batch
 from nnlo.errors import PeerLost, describe_error
 from nnlo.model.inspect.fingerprint import describe_state
-from nnlo.model.step import BatchScore
+from nnlo.model.step.evaluation import BatchScore
 from nnlo.runtime.out_of_memory import find_out_of_memory
 from nnlo.runtime.watchdog import watched_batches
 from nnlo.storage.blob_channel import BlobChannel

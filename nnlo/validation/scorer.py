@@ -21,7 +21,7 @@ from nnlo.errors import describe_error
 from nnlo.logs import LOG
 from nnlo.model import Loss, Metric
 from nnlo.model.replica import move_batch
-from nnlo.model.step import BatchScore, Evaluation
+from nnlo.model.step.evaluation import BatchScore, Evaluation
 from nnlo.runtime.accelerator import use_device
 from nnlo.runtime.out_of_memory import OutOfDeviceMemory, find_out_of_memory
 from nnlo.runtime.rng import RngState

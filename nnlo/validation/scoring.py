@@ -37,7 +37,8 @@ from nnlo.model.labels import first_tensor
 from nnlo.model.precision import refuse_idle_amp
 from nnlo.model.replica import try_on_device
 from nnlo.model.scores.threshold import THRESHOLDS, OutputKindRecorder, observe_threshold
-from nnlo.model.step import Evaluation, eval_mode
+from nnlo.model.step.evaluation import Evaluation
+from nnlo.model.step.modes import eval_mode
 from nnlo.runtime.forks import EndForks
 from nnlo.runtime.rng import RngState, isolated_rng
 from nnlo.storage.blob_channel import BlobChannel

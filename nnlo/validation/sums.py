@@ -37,7 +37,7 @@ from nnlo.model.inspect.step_state import get_step_state
 from nnlo.model.inspect.trial_modes import WithoutNoise
 from nnlo.model.losses import Loss, is_library_loss
 from nnlo.model.replica import batch_on_device
-from nnlo.model.step import eval_mode
+from nnlo.model.step.modes import eval_mode
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.structure import list_non_tensors

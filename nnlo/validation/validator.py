@@ -19,7 +19,7 @@ from nnlo.model import Loss, Metric
 from nnlo.model.inspect.state import preserve_state
 from nnlo.model.metrics import DatasetMetric
 from nnlo.model.replica import evaluate_on_device
-from nnlo.model.step import eval_without_grad
+from nnlo.model.step.modes import eval_without_grad
 from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import has_random_draws, isolated_rng
 from nnlo.runtime.worker_info import ModelContext, WorkerInfo

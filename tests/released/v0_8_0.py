@@ -76,7 +76,7 @@ def train(data=nnlo.H5Data, chunk_rows=50, is_sorted=False, workers=3, layer=nn.
     val_data = None if "train_split" in options else [copy_file("events0.h5")]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("nnlo.data.buffer.KEPT_BYTES", 2 * BUFFER_BYTES)
-        patch.setattr("nnlo.manager.data_setup.BUFFER_BYTES", BUFFER_BYTES)
+        patch.setattr("nnlo.manager.data_setup.buffers.BUFFER_BYTES", BUFFER_BYTES)
         history = nnlo.fit(model, reader, val_data, comm=VirtualWorld(workers + 1), **options)
     return {"weights": v0_1_0_third.list_weights(model), **v0_1_0_third.summarize(history)}
 

@@ -21,7 +21,7 @@ def small_limits(most_samples=4000):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("nnlo.data.buffer.KEPT_BYTES", 0)
         patch.setattr("nnlo.data.buffer.MOST_BYTES", 2 * most_samples * (SAMPLE_BYTES + 16))
-        patch.setattr("nnlo.manager.data_setup.BUFFER_BYTES", BUFFER * SAMPLE_BYTES)
+        patch.setattr("nnlo.manager.data_setup.buffers.BUFFER_BYTES", BUFFER * SAMPLE_BYTES)
         yield
 
 

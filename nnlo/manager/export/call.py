@@ -31,7 +31,7 @@ from nnlo.model.inputs import (
 from nnlo.model.inspect.kernel_asserts import eager_mode
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.replica import batch_on_device
-from nnlo.model.step import eval_without_grad
+from nnlo.model.step.modes import eval_without_grad
 from nnlo.model.user_code import user_code
 from nnlo.runtime.rng import RngState, isolated_rng
 from nnlo.storage.io.example_call import ExampleCall, copy_to_host

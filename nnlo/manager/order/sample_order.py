@@ -42,7 +42,9 @@ from nnlo.data.share_scheduler import EPOCH_SHARES, count_share
 from nnlo.errors import DataError
 from nnlo.io_errors import raise_if_io_error
 from nnlo.logs import LOG
-from nnlo.manager.data_setup import DATASET_ORDER, count_least_window, is_classification
+from nnlo.manager.data_setup.buffers import count_least_window
+from nnlo.manager.data_setup.classes import is_classification
+from nnlo.manager.data_setup.datasets import DATASET_ORDER
 from nnlo.manager.order.order_choices import OrderChoice, OrderChoices
 from nnlo.manager.order.read_factor import (
     describe_large_shards,

@@ -13,7 +13,7 @@ from nnlo.data.plan import TrainingDataPlan
 from nnlo.logs import LOG
 from nnlo.manager.setup.step_kinds import list_fixes_for_pausing
 from nnlo.manager.setup.whole import compute_whole
-from nnlo.model.step import in_mode
+from nnlo.model.step.modes import in_mode
 from nnlo.model.sync_norm.layers import is_frozen, list_norms
 from nnlo.roles.plan import ExchangePlan
 from nnlo.training.plan.job_plan import JobPlan

@@ -24,7 +24,7 @@ from nnlo.comm.base import Transport
 from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError, PeerLost
 from nnlo.manager.data_probe import read_first_batch
-from nnlo.manager.data_setup import unsharded_copy
+from nnlo.manager.data_setup.readers import unsharded_copy
 from nnlo.manager.setup.probe import run_forward, run_loss
 from nnlo.manager.setup.reachable import find_loss_modules, list_roots
 from nnlo.model import user_code
@@ -36,7 +36,7 @@ from nnlo.model.inspect.step_state import StepState, link_step_state
 from nnlo.model.local_state import LocalState
 from nnlo.model.losses import Loss
 from nnlo.model.replica import place_model
-from nnlo.model.step import enter_training_mode
+from nnlo.model.step.modes import enter_training_mode
 from nnlo.runtime.rng import isolated_rng
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.tensors.loading.new_buffers import note_built_buffers

@@ -49,7 +49,7 @@ from nnlo.model.own_loss import find_label_name, find_loss_weight, may_give_loss
 from nnlo.model.replica import batch_on_device, try_on_device
 from nnlo.model.scores.pairing import Pairing, TokenLayout, find_class_axis, read_label_use
 from nnlo.model.scores.threshold import is_told_by_loss, observe_threshold, refuse_unused_kind
-from nnlo.model.step import eval_mode, in_mode
+from nnlo.model.step.modes import eval_mode, in_mode
 from nnlo.runtime.rng import fingerprint_rng, isolated_rng
 from nnlo.tensors.flat import StateChanges, is_all_finite
 from nnlo.tensors.loss_modules import get_loss_modules

@@ -26,13 +26,18 @@ from nnlo.data.h5 import H5Data
 from nnlo.data.sources import find_names
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import announce_if_slow
-from nnlo.manager import preflight
 from nnlo.manager.data_cache import copy_to_cache
-from nnlo.manager.data_setup import order_columns
+from nnlo.manager.data_setup.readers import order_columns
 from nnlo.manager.facts import warn_of_unread_options
 from nnlo.manager.order.generator_state import start_generator, start_replay_check
 from nnlo.manager.order.sample_order import choose_order
 from nnlo.manager.outputs import prepare_exports
+from nnlo.manager.preflight.centre import place_centre
+from nnlo.manager.preflight.data import find_earlier_order, plan_collation, plan_data
+from nnlo.manager.preflight.exchange import complete_plan, plan_exchange, show_obstacles
+from nnlo.manager.preflight.model_facts import assume_facts, follow_keras, probe_model
+from nnlo.manager.preflight.optimizer import describe_for_optimizer
+from nnlo.manager.preflight.rank_state import hold_model, seed_rank
 from nnlo.manager.provenance import (
     describe_provenance,
     fingerprint_training_data,
@@ -175,19 +180,19 @@ async def set_up(
     job = job.add(earlier_split=await find_training_split(transport, job))
 
     # 2. Check that the algorithm can run on the workers' devices, and plan the batches.
-    protocol, workers = await preflight.plan_exchange(transport, job, device)
+    protocol, workers = await plan_exchange(transport, job, device)
     with if_slow("inspecting the data"):
-        train_data, val_data = await preflight.plan_data(transport, job)
+        train_data, val_data = await plan_data(transport, job)
 
     # 3. Build the model, and move it to its device.
     with if_slow("building the model, and moving it to its device"):
         module = await borrow_model(transport, job, loan)
         old_views = OldViews(list_models(job, rank, module) if is_fit else [])
         names = find_names(job.data, train_data.sample)
-        if is_fit and (trained_names := await preflight.find_earlier_order(transport, job, module, names)):
+        if is_fit and (trained_names := await find_earlier_order(transport, job, module, names)):
             job = order_columns(job, trained_names)  # data, val_data
             with if_slow("inspecting the data"):
-                train_data, val_data = await preflight.plan_data(transport, job)
+                train_data, val_data = await plan_data(transport, job)
         note_training(module, job, find_names(job.data, train_data.sample), warns=rank == 0)
         if is_fit:
             await on_all(refuse_unused_methods, job, module)
@@ -207,7 +212,7 @@ async def set_up(
     with if_slow("counting the labels"):
         job = job.add(loss=await resolve_weights(transport, job, module, is_replicated=train_data.is_replicated))
     if adapter_of(module).is_keras:
-        job = await on_all(preflight.follow_keras, job, module, train_data.sample, rank == 0)  # loss, metrics, algo
+        job = await on_all(follow_keras, job, module, train_data.sample, rank == 0)  # loss, metrics, algo
     job = job.with_placed_objective(torch.device(device), module)  # loss, metrics
 
     # 5. Try the step on a few samples, agree on what it changes, and decide how the workers divide a batch.
@@ -215,7 +220,7 @@ async def set_up(
         get_step_state(module).roots = list_roots(job.loss, module)  # the loss may be a copy by now
         with SavedState(module) as state:
             with if_slow("trying the model on a few samples"), watch_batch_axis(job, module, train_data) as axes:
-                facts = await preflight.probe(transport, job, state, train_data, val_data, old_views)
+                facts = await probe_model(transport, job, state, train_data, val_data, old_views)
             job = job.add(whole_reason=await follow_data(transport, job, train_data, axes))
             with if_slow("comparing the models of the ranks"):
                 # In one process, a callback may change a buffer of the loss, which the worker then has to use.
@@ -230,33 +235,33 @@ async def set_up(
                 if job.needs_all_samples:
                     samples = max(train_data.samples, (val_data and val_data.samples) or 0)
                     job = read_as_one_batch(job, samples)  # data, val_data
-                train_data, val_data = await preflight.plan_collation(transport, job, train_data, val_data)
+                train_data, val_data = await plan_collation(transport, job, train_data, val_data)
         job = job.add(shares_by_default=await shares_by_default(transport, job, module, start.assignment.devices))
         if Observer.current:
             Observer.current.see_functions(job.loss.step.training, job.loss.function)
     else:
         with if_slow("comparing the models of the ranks"):
-            agreement = await agree(transport, job, protocol, module, await on_all(preflight.assume_facts, module))
+            agreement = await agree(transport, job, protocol, module, await on_all(assume_facts, module))
             job = job.add(loss=agreement.loss, metrics=agreement.metrics)
 
     # 6. Try the optimizer, settle what a step exchanges, and connect the ranks.
     with if_slow("trying the optimizer, and connecting the ranks"):
-        optimized = await on_all(preflight.describe_for_optimizer, job, agreement, module)
+        optimized = await on_all(describe_for_optimizer, job, agreement, module)
         algorithm, protocol = await on_all(plan_steps, job, protocol, optimized, module, train_data, node)
         job = job.add(algorithm=algorithm)
         if Observer.current:
-            preflight.show_obstacles(Observer.current, job, protocol)
+            show_obstacles(Observer.current, job, protocol)
         whole_reason, syncs_norms = await on_all(plan_norms, job, protocol, module, train_data, rank == 0)
         job = job.add(whole_reason=whole_reason)
         job = job.add(loss_rule=apply_whole(job, train_data, warns=rank == 0))
         if is_fit:
             follow_state(job, module, agreement.layout)
-        plan = await preflight.complete_plan(transport, job, protocol, agreement.weight_index, syncs_norms)
-        preflight.seed_rank(transport, job)
+        plan = await complete_plan(transport, job, protocol, agreement.weight_index, syncs_norms)
+        seed_rank(transport, job)
         context = RankContext(plan=plan, train_data=train_data, val_data=val_data, device=torch.device(device))
         context = await session.link_ranks(transport, job, context, loan)  # exchange_group, team, signals, ...
         context = context.add(module=module, layout=agreement.layout, optimized=optimized)
-        context = preflight.hold_model(transport, job, context)  # local_state, turn
+        context = hold_model(transport, job, context)  # local_state, turn
         if job.topology.servers > 1:
             context = context.add(slices=await on_all(plan_slices, job, context))
         await segment_exchanges(job, context)
@@ -272,7 +277,7 @@ async def set_up(
             check_shards(job, plan, train_data)
 
     # 7. Decide where the centre weights lie. A server other than rank 0 gives its model up.
-    context = await preflight.place_centre(transport, job, context, workers)  # shared, barrier, common_weights, ...
+    context = await place_centre(transport, job, context, workers)  # shared, barrier, common_weights, ...
     if node.role is Role.SERVER:
         loan.close()
         context = without_model(job, context)  # module, local_state

@@ -13,7 +13,7 @@ from nnlo.model.losses import Loss
 from nnlo.model.manual.averaging import averaging_by
 from nnlo.model.manual.trial import TrialStep, with_loss
 from nnlo.model.metrics import Metric
-from nnlo.model.step import GradientStep
+from nnlo.model.step.gradient_step import GradientStep
 from nnlo.optim.optimizer_set import OptimizerSet
 from nnlo.tensors.flat import FlatModel
 

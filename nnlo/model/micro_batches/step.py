@@ -21,7 +21,7 @@ from nnlo.model.micro_batches.attempts import run_uncut
 from nnlo.model.micro_batches.merged import number_micro_batches
 from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass, is_checked
 from nnlo.model.micro_batches.state import ModelState
-from nnlo.model.step import GradientStep
+from nnlo.model.step.gradient_step import GradientStep
 from nnlo.model.weighted_loss import WeightedLoss
 from nnlo.tensors.gather.parts import ListMemory
 from nnlo.tensors.structure import map_tensors

@@ -31,7 +31,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.manager import MPIManager
 from nnlo.manager.checks import make_topology
-from nnlo.manager.data_setup import plan_training_data
+from nnlo.manager.data_setup.training import plan_training_data
 from nnlo.manager.facts import describe_data, describe_options, describe_world
 from nnlo.manager.order.separate_files import list_training_files, refuse_shared_rows
 from nnlo.manager.provenance import check_held_out, fingerprint_training_data

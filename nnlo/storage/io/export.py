@@ -30,7 +30,7 @@ from nnlo.io_errors import fsync_path
 from nnlo.logs import LOG, announce
 from nnlo.model.inputs import name_arguments
 from nnlo.model.inspect.batch_hooks import find_lightning_base
-from nnlo.model.step import eval_without_grad
+from nnlo.model.step.modes import eval_without_grad
 from nnlo.options import split_words
 from nnlo.registry import Registry
 from nnlo.storage.io.atomic import atomic_write, merge_write_errors, remove_if_possible, try_write

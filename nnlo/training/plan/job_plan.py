@@ -24,7 +24,7 @@ from nnlo.model.global_batch.gathered_loss import Division, LossRule
 from nnlo.model.metric_sums import LEAST_PART_WEIGHT, LEAST_WEIGHT, weight_index
 from nnlo.model.metrics import batch_metrics
 from nnlo.model.replica import place_objective
-from nnlo.model.step import sum_names
+from nnlo.model.step.sums import sum_names
 from nnlo.optim import OptimizerSpec
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.instances import OptimizerInstances

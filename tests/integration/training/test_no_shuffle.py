@@ -14,7 +14,7 @@ from tests.support.in_order import SAMPLES, X, Y, assert_plain_steps, fit, write
 @pytest.fixture
 def files(tmp_path, monkeypatch):
     """Several windows, which do not stay in memory."""
-    monkeypatch.setattr("nnlo.manager.data_setup.BUFFER_BYTES", 200)
+    monkeypatch.setattr("nnlo.manager.data_setup.buffers.BUFFER_BYTES", 200)
     monkeypatch.setattr("nnlo.data.buffer.KEPT_BYTES", 0)
     return write_files(tmp_path)
 

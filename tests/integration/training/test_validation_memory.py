@@ -13,7 +13,7 @@ from torch import nn
 
 import nnlo
 from nnlo.data.batches import indexed
-from nnlo.manager import data_setup
+from nnlo.manager.data_setup import buffers
 
 WIDTH = 1 << 19  # a sample has 2 MiB
 BATCH = 4
@@ -93,7 +93,7 @@ def most_bytes(storage):
 @pytest.fixture
 def data(storage, tmp_path, monkeypatch):
     monkeypatch.setattr(indexed, "HostBlock", CountedBlock)
-    monkeypatch.setattr(data_setup, "BUFFER_BYTES", BATCH_BYTES // 2)  # as if a batch had 64 MiB
+    monkeypatch.setattr(buffers, "BUFFER_BYTES", BATCH_BYTES // 2)  # as if a batch had 64 MiB
     if storage == "load_data":
         reader = Volumes(BATCH)
         reader.set_file_names([str(number) for number in range(SAMPLES)])

@@ -24,7 +24,7 @@ GROWN = 16 * STRETCH
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch):
     monkeypatch.setattr("nnlo.data.buffer.KEPT_BYTES", 0)
-    monkeypatch.setattr("nnlo.manager.data_setup.BUFFER_BYTES", BATCH * SAMPLE_BYTES)
+    monkeypatch.setattr("nnlo.manager.data_setup.buffers.BUFFER_BYTES", BATCH * SAMPLE_BYTES)
     monkeypatch.setattr(sample_order, "_STRETCH_BYTES", STRETCH * SAMPLE_BYTES)
     monkeypatch.setattr(sample_order, "_STRETCH_SAMPLES", STRETCH)
 

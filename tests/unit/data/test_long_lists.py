@@ -26,7 +26,7 @@ WINDOW = 32
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch):
     monkeypatch.setattr("nnlo.data.buffer.KEPT_BYTES", 0)
-    monkeypatch.setattr("nnlo.manager.data_setup.BUFFER_BYTES", 16 * WINDOW * SAMPLE_BYTES)
+    monkeypatch.setattr("nnlo.manager.data_setup.buffers.BUFFER_BYTES", 16 * WINDOW * SAMPLE_BYTES)
     monkeypatch.setattr("nnlo.data.hdf5.limits.OPEN_FILES", 4)
 
 

@@ -167,7 +167,7 @@ def seen(monkeypatch):
 @pytest.fixture
 def large(monkeypatch):
     """The data are several shuffle buffers, and too large to stay in memory."""
-    monkeypatch.setattr("nnlo.manager.data_setup.BUFFER_BYTES", BUFFER * 12)
+    monkeypatch.setattr("nnlo.manager.data_setup.buffers.BUFFER_BYTES", BUFFER * 12)
     monkeypatch.setattr("nnlo.data.buffer.KEPT_BYTES", 0)
 
 
@@ -231,7 +231,7 @@ def test_data_that_stay_in_memory_are_shuffled_as_a_whole(tmp_path, monkeypatch,
     train(WholeFiles(BATCH), files, ranks=2)
     in_one_buffer = np.concatenate(seen)
     seen.clear()
-    monkeypatch.setattr("nnlo.manager.data_setup.BUFFER_BYTES", BUFFER * 12)
+    monkeypatch.setattr("nnlo.manager.data_setup.buffers.BUFFER_BYTES", BUFFER * 12)
     train(WholeFiles(BATCH), files, ranks=2)
     assert np.array_equal(np.concatenate(seen), in_one_buffer)
 

@@ -377,7 +377,7 @@ def test_files_that_are_loaded_whole_are_not_loaded_for_each_batch(monkeypatch):
             Counting.loads += 1
             return super().load_data(file)
 
-    monkeypatch.setattr("nnlo.manager.data_setup.BUFFER_BYTES", 64)
+    monkeypatch.setattr("nnlo.manager.data_setup.buffers.BUFFER_BYTES", 64)
     trained(Counting(2), 1, ["0:40"], ["50:90"])
     assert Counting.loads <= 8
 

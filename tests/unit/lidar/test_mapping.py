@@ -16,7 +16,7 @@ from nnlo.drivers import ExperimentDriver
 from nnlo.errors import OptionsError
 from nnlo.experiments.runner import train_run
 from nnlo.lidar import Drive
-from nnlo.manager.data_setup import plan_training_data
+from nnlo.manager.data_setup.training import plan_training_data
 from nnlo.training.plan.job_plan import JobPlan
 from tests.support.experiments import drive
 from tests.support.lidar import SMALL, planner_of

@@ -14,7 +14,8 @@ from nnlo.model.checks import check_fit
 from nnlo.model.inspect.state import SavedState, find_state_changes
 from nnlo.model.losses import Loss, get_loss
 from nnlo.model.metrics import METRICS, get_metrics
-from nnlo.model.step import GradientStep, evaluate
+from nnlo.model.step.evaluation import evaluate
+from nnlo.model.step.gradient_step import GradientStep
 from tests.support.jobs import Built, Rows
 
 torch.set_num_threads(1)

@@ -28,7 +28,7 @@ from nnlo.model.inspect.reachable import find_iterator
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.inspect.step_state import get_step_state
 from nnlo.model.replica import batch_on_device
-from nnlo.model.step import in_mode
+from nnlo.model.step.modes import in_mode
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.gather.joining import Joining
 from nnlo.tensors.gather.parts import ListMemory, Part, Piece

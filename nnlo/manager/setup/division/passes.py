@@ -53,7 +53,9 @@ from nnlo.model.losses import Loss
 from nnlo.model.manual.averaging import averaging_by
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.replica import batch_on_device
-from nnlo.model.step import GradientStep, in_mode, sum_names
+from nnlo.model.step.gradient_step import GradientStep
+from nnlo.model.step.modes import in_mode
+from nnlo.model.step.sums import sum_names
 from nnlo.model.sync_norm.layers import SyncNorms
 from nnlo.optim.optimizer_set import as_list
 from nnlo.runtime.rng import fingerprint_rng, fingerprint_torch_rng, isolated_rng

@@ -22,7 +22,7 @@ from nnlo.model.inspect.trial_modes import differentiable_rnns
 from nnlo.model.inspect.variables import Variable, is_array, map_leaves
 from nnlo.model.losses import Loss
 from nnlo.model.replica import batch_on_device
-from nnlo.model.step import eval_mode, in_mode
+from nnlo.model.step.modes import eval_mode, in_mode
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.structure import list_held_tensors
 

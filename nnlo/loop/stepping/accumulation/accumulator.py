@@ -1,17 +1,14 @@
-"""Implements `Run.accumulate`: gradient accumulation over micro-batches, as one call of `Run.backward`."""
+"""Cuts a batch into micro-batches, runs the script's function on each, and logs what it returns."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, closing
-from enum import IntEnum
+from collections.abc import Callable
+from contextlib import closing
 from functools import partial
-from numbers import Integral, Real
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor
-from torch.nn.parallel import DistributedDataParallel
 
 from nnlo.errors import OptionsError
 from nnlo.loop.calls.run_log import log_value
@@ -19,18 +16,25 @@ from nnlo.loop.collectives import Collectives
 from nnlo.loop.data.cutting import BatchCutter, CutBatch
 from nnlo.loop.gather.held_part import HeldPart
 from nnlo.loop.group import GATHER
+from nnlo.loop.stepping.accumulation.entries import (
+    Entries,
+    Gathered,
+    MicroBatchScore,
+    has_rows,
+    merge_entries,
+    read_entries,
+)
+from nnlo.loop.stepping.accumulation.learner import Fallback, LoopLearner
 from nnlo.loop.stepping.base import Stepping
 from nnlo.loop.stepping.micro_terms import MicroTerms
 from nnlo.model.batch_step import StepResult, read_result
 from nnlo.model.global_batch.divisors import Divisor, read_divisor
 from nnlo.model.global_batch.step_group import GatherContext, find_gather
-from nnlo.model.micro_batches.accumulation import Accumulation, average
+from nnlo.model.micro_batches.accumulation import average
 from nnlo.model.micro_batches.attempts import run_uncut
-from nnlo.model.micro_batches.merged import join_rows
 from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass, Recut, is_checked
 from nnlo.model.micro_batches.state import ModelState
 from nnlo.observer import Observer
-from nnlo.runtime.rng import RngState
 from nnlo.tensors.gather.joining import Joined
 from nnlo.tensors.named import named_buffers
 from nnlo.tensors.rows import list_rows
@@ -39,46 +43,6 @@ from nnlo.tensors.structure import count_samples, list_arrays, map_tensors
 #: If the functions of so many batches have all gathered, or none, the next is expected to do the same. A loop may have
 #: several functions.
 _TRUSTED_BATCHES = 8
-#: As in `MicroBatchPass.start`.
-_Fallback = Callable[[], list[MicroBatch]]
-
-
-class Gathered(IntEnum):
-    """What the function of `Run.accumulate` has passed to `nnlo.gather`; the highest kind counts."""
-
-    NOTHING = 0
-    CONSTANTS = 1  # tensors without a gradient, such as labels
-    OUTPUTS = 2  # then the loss is that of the global batch
-
-
-class Entries(NamedTuple):
-    """The dict that the function of `Run.accumulate` returns, for a micro-batch, a worker or the global batch.
-
-    Attributes:
-        values: The entries, without gradients.
-        samples: The number of samples; 0 for a padding batch.
-        weight: The divisor of the mean loss.
-        counted: The divisor of the other means, which have no class weights.
-    """
-
-    values: dict[str, Any]
-    samples: int
-    weight: float
-    counted: float
-
-
-class _Score(NamedTuple):
-    """What a micro-batch has given: the numbers to log, and with `return_dict` all entries of the function's dict."""
-
-    numbers: Mapping[str, Any]
-    entries: Entries
-
-    @classmethod
-    def of(cls, result: StepResult, samples: int) -> _Score:
-        stated = result.terms if result.weight is None else result.weight
-        weight = samples if stated is None or not samples else stated
-        counted = weight if result.counted is None or not samples else result.counted
-        return cls(result.numbers, Entries(result.output, samples, weight, counted))
 
 
 class Accumulator:
@@ -121,7 +85,7 @@ class Accumulator:
         else:
             result = step(batch)
             samples = (fetched.samples if fetched else self._count_samples(batch)) if return_dict else 1
-            loss, scores = self._backward(result, result.weight, named), [_Score.of(result, samples)]
+            loss, scores = self._backward(result, result.weight, named), [MicroBatchScore.of(result, samples)]
         self._log(scores)
         return self._merge(scores) if return_dict else loss
 
@@ -150,7 +114,7 @@ class Accumulator:
         finally:
             self._collectives.micro_batch_logs = None
         self._settle_cut(gathers=False)
-        entries = _read_entries(returned) if return_dict else {}
+        entries = read_entries(returned) if return_dict else {}
         if any(map(has_rows, entries.values())):
             returned = {name: value for name, value in returned.items() if not has_rows(entries[name])}
         result = read_result(returned, "the function of run.accumulate()")
@@ -186,7 +150,9 @@ class Accumulator:
         self._stepping.backward(result.loss, weight, named, "mean", {}, divisor=result.terms)
         return result.loss.detach()
 
-    def _accumulate(self, step: Callable[[Any], StepResult], batch: Any, named: Any) -> tuple[Tensor, list[_Score]]:
+    def _accumulate(
+        self, step: Callable[[Any], StepResult], batch: Any, named: Any
+    ) -> tuple[Tensor, list[MicroBatchScore]]:
         cut, fallback = self._cut(batch)
         micro_batches = cut.micro_batches
         samples = 0 if named is None and self._is_padding(batch) else cut.samples
@@ -200,14 +166,14 @@ class Accumulator:
                     self._check_terms(result, samples or 0)
                 weight = samples if result.weight is None or samples == 0 else result.weight
                 loss = self._backward(result, weight, named)
-                scores = [_Score.of(result, micro_batches[0].samples if samples is None else samples)]
+                scores = [MicroBatchScore.of(result, micro_batches[0].samples if samples is None else samples)]
             else:
                 self._batches += 1
                 checks = is_checked(self._batches)
                 current = MicroBatchPass(
                     step, micro_batches, self._state, self._lists, self._is_fixed, checks, share_failure=share_failure
                 )
-                learner = _LoopLearner(self._collectives, self._stepping, samples, self._check_terms)
+                learner = LoopLearner(self._collectives, self._stepping, samples, self._check_terms)
                 with closing(current):
                     loss = learner.run(current, fallback, named, len(micro_batches), self._most, self._batches == 1)
                 scores = learner.scores
@@ -237,7 +203,7 @@ class Accumulator:
         """The `ShareFailure` of a loop. Unlike `nnlo.gather`, it also hears a worker with a padding batch."""
         return torch.cat([answer.value for answer in self._collectives.exchange(GATHER, own)])
 
-    def _cut(self, batch: Any) -> tuple[CutBatch, _Fallback]:
+    def _cut(self, batch: Any) -> tuple[CutBatch, Fallback]:
         """Cut the batch for the function, whose first run shows which micro-batches it needs.
 
         A function that gathers needs the rows of the whole batch, and any other the micro-batches that `collate_fn`
@@ -274,7 +240,7 @@ class Accumulator:
         if check:
             check(gathers)
 
-    def _log(self, scores: list[_Score]) -> None:
+    def _log(self, scores: list[MicroBatchScore]) -> None:
         """Log the weighted mean of each number over the micro-batches that have reported it."""
         counted = [score for score in scores if score.entries.counted] if self._most else scores
         for name in dict.fromkeys(name for score in counted for name in score.numbers):
@@ -282,14 +248,14 @@ class Accumulator:
             values = [score.numbers[name] for score in having]
             log_value(self._collectives, name, average(values, [score.entries.counted for score in having]))
 
-    def _merge(self, scores: list[_Score]) -> dict[str, Any]:
+    def _merge(self, scores: list[MicroBatchScore]) -> dict[str, Any]:
         """The function's dict for the global batch. Only in `allreduce` do the workers have one."""
-        own = _merge_entries([score.entries for score in scores], self._gathered)
+        own = merge_entries([score.entries for score in scores], self._gathered)
         if not self._stepping.is_lockstep or self._collectives.driver.worker.world_size == 1:
             return own.values
         sent = [map_tensors(own.values, Tensor.cpu), own.samples, own.weight, own.counted]
         answers = self._collectives.join("calls run.accumulate() with return_dict", sent)
-        values = _merge_entries([Entries(*answer.value) for answer in answers], self._gathered).values
+        values = merge_entries([Entries(*answer.value) for answer in answers], self._gathered).values
         for name, value in own.values.items():
             if isinstance(value, Tensor) and name in values:
                 values[name] = torch.as_tensor(values[name], device=value.device)
@@ -300,164 +266,3 @@ def _fill_up(micro_batches: list[MicroBatch], count: int) -> list[MicroBatch]:
     """Repeat a micro-batch with the weight 0 until there are `count`."""
     fillers = [micro_batches[-1]._replace(samples=0) for _ in range(count - len(micro_batches))]
     return [*fillers, *micro_batches]
-
-
-class _LoopLearner:
-    """The `Learner` of one batch, whose gradient is in the parameters' `.grad`. `samples` is as in `CutBatch`."""
-
-    def __init__(
-        self,
-        collectives: Collectives,
-        stepping: Stepping,
-        samples: int | None,
-        check_terms: Callable[[StepResult, int], None],
-    ) -> None:
-        self._check_terms = check_terms
-        self._driver = collectives.driver
-        self._objects = collectives.state.objects
-        self._stepping = stepping
-        self._samples = samples
-        self._held: dict[Tensor, Tensor | None] = {}
-        self._unsynced = ExitStack()
-        self._has_weights = False
-        self._has_divisors = False
-        self._is_last = False
-        self.scores: list[_Score] = []  # of each micro-batch
-
-    def run(
-        self, current: MicroBatchPass, fallback: _Fallback, named: Any, count: int, most: int, is_first: bool
-    ) -> Tensor:
-        """Accumulate the gradients of `count` micro-batches of at most `most` samples, and return the loss.
-
-        `named` is `Run.backward`'s `batch`, and `is_first` says that no earlier batch has had micro-batches.
-        """
-        distributed = self._objects.distributed
-        replicated = [root for root in distributed.roots if isinstance(root, DistributedDataParallel)]
-        learns_graph = is_first and any(root.static_graph for root in replicated)  # which fails within `no_sync`
-        is_mixed = distributed.is_sharded or learns_graph  # each backward pass averages over the workers
-        accumulation = Accumulation(current, self, unit=count * most * is_mixed, skips=not distributed.roots)
-
-        def differentiate(gradient: Tensor | float = 1.0) -> None:
-            if worker := self._driver.allreduce:
-                worker.mean.hold()
-            if is_mixed and worker and worker.mean.is_needed and not current.needs_row_gradients:
-                accumulation.finish(self._driver.worker.world_size, worker.mean.total_weight)
-            else:
-                accumulation.finish(gradient)
-            if current.needs_row_gradients:  # a gathered loss may have a term for each micro-batch
-                loss.data.copy_(accumulation.loss)
-
-        with self._unsynced:
-            for root in replicated if count > 1 or learns_graph else ():
-                self._unsynced.enter_context(root.no_sync())
-            current.start(fallback)
-            if learns_graph:
-                self._unsynced.close()
-                current.forget_first()
-            self._check(current)
-            try:
-                if not current.needs_row_gradients:  # `rescale` must leave the `.grad` of earlier batches as it is
-                    self._held = {parameter: parameter.grad for parameter in self._objects.list_optimized()}
-                    for parameter in self._held:
-                        parameter.grad = None
-                loss = accumulation.begin()
-                if not (accumulation.weight or distributed.roots):  # then nothing is differentiated
-                    self.rescale(1.0)
-                is_stated = self._has_weights or (current.needs_row_gradients and accumulation.weight is not None)
-                divisor = accumulation.weight if self._has_divisors and not is_stated else None
-                is_own = is_stated or (is_mixed and not current.needs_row_gradients and divisor is None)
-                weight = accumulation.weight if is_own and self._samples != 0 else self._samples
-                self._stepping.backward(loss, weight, named, "mean", {}, differentiate, divisor)
-            finally:
-                self.rescale(1.0)
-            if not self.scores:  # no backward pass was due
-                with RngState():
-                    for micro_batch, result in current.results():
-                        self.score(micro_batch, result)
-        return loss.detach()
-
-    def _check(self, current: MicroBatchPass) -> None:
-        distributed = self._objects.distributed
-        if distributed.roots and current.has_further_passes:
-            raise OptionsError("run.accumulate() with DDP or FSDP takes one gather of outputs: gather them in a tuple")
-        if distributed.is_sharded and not (self._stepping.syncs or current.needs_row_gradients):
-            raise OptionsError("run.accumulate() cannot weight the gradients that FSDP holds back: drop run.no_sync()")
-
-    # As a `Learner`.
-
-    def read_loss(self, result: StepResult) -> Tensor:
-        assert result.loss is not None
-        return result.loss
-
-    def score(self, micro_batch: MicroBatch, result: StepResult) -> tuple[Tensor, float]:
-        self._check_terms(result, 0 if self._samples == 0 else micro_batch.samples)
-        self._has_weights |= result.weight is not None
-        self._has_divisors |= result.terms is not None
-        self.scores.append(_Score.of(result, 0 if self._samples == 0 else micro_batch.samples))
-        return self.read_loss(result), self.scores[-1].entries.weight
-
-    def add_gradient(self, loss: Tensor, factor: Tensor | float) -> None:
-        if self._is_last and (worker := self._driver.allreduce):
-            worker.mean.release(loss)
-        self._stepping.call_backward(loss.backward, torch.ones_like(loss) * factor)
-
-    def rescale(self, factor: Tensor | float) -> None:
-        for parameter, held in self._held.items():
-            if parameter.grad is None:
-                parameter.grad = held
-                continue
-            if isinstance(factor, Tensor) or factor != 1:
-                parameter.grad.mul_(factor)
-            if held is not None:
-                parameter.grad = held.add_(parameter.grad)
-        self._held = {}
-
-    def begin_last(self) -> None:
-        self._is_last = True
-        self._unsynced.close()
-
-
-def _read_entries(returned: Any) -> dict[str, Any]:
-    """The entries of the function's result, without gradients. Raises OptionsError unless all can be merged."""
-    values: dict[str, Any] = {}
-    for name, value in (returned if isinstance(returned, Mapping) else {"loss": returned}).items():
-        if not isinstance(value, Tensor | Real):
-            raise OptionsError(
-                f"the function of run.accumulate() returns a {type(value).__name__} as '{name}': with return_dict, "
-                "return only tensors and numbers"
-            )
-        if isinstance(value, Tensor):
-            values[name] = value.detach().reshape(()) if name in ("loss", "samples") else value.detach()
-        else:
-            values[name] = int(value) if isinstance(value, Integral) else float(value)
-    return values
-
-
-def has_rows(value: Any) -> bool:
-    return isinstance(value, Tensor) and value.dim() > 0
-
-
-def _merge_entries(parts: Sequence[Entries], gathered: Gathered) -> Entries:
-    """Merge the entries of consecutive parts: rows are joined, whole numbers added, and other numbers averaged."""
-    counted = [part for part in parts if part.samples] or parts[-1:]
-    names = dict.fromkeys(name for part in counted for name in part.values)
-    values = {name: _merge(name, [part for part in counted if name in part.values], gathered) for name in names}
-    samples = sum(part.samples for part in parts)
-    return Entries(values, samples, sum(part.weight for part in parts), sum(part.counted for part in parts))
-
-
-def _merge(name: str, parts: Sequence[Entries], gathered: Gathered) -> Any:
-    values = [part.values[name] for part in parts]
-    last = values[-1]
-    if has_rows(last):
-        return join_rows(values, [part.samples for part in parts], bool(gathered))
-    if name == "samples":
-        return last if gathered is Gathered.OUTPUTS else sum(values)
-    if isinstance(last, float) or (isinstance(last, Tensor) and last.is_floating_point()):
-        return average(values, [part.weight if name == "loss" else part.counted for part in parts])
-    if gathered:
-        raise OptionsError(
-            f"the function of run.accumulate() gathers, so nnlo cannot tell whether to add up the count '{name}': "
-            "return a float, which is averaged, or a tensor with a row for each sample"
-        )
-    return sum(values)
