@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from nnlo.api import fit
 from nnlo.doctor.verdict import FAIL, OK, WARN, Verdict
 from nnlo.errors import OptionsError, describe_error
-from nnlo.roles.peers.collective import DEVICE_BUCKET_BYTES
+from nnlo.roles.peers.reducer_choice import DEVICE_BUCKET_BYTES
 
 LAYERS = 5
 #: The weights of each layer; those of all but one fill a bucket.

@@ -30,7 +30,7 @@ def test_an_update_that_is_not_finite_is_left_out(device):
 def test_ties_get_the_coins_of_the_whole_vote(device, monkeypatch):
     algo = {"mode": "sign", "rand_zero": True, "exchange": "collective"}
     sliced = run(VirtualWorld(5), device, algo, 4, make=network)
-    monkeypatch.setattr("nnlo.roles.peers.collective.slice_if_cheaper", lambda codec, workers: None)
+    monkeypatch.setattr("nnlo.roles.peers.reducer_choice.slice_if_cheaper", lambda codec, workers: None)
     assert same_bits(sliced.state, run(VirtualWorld(5), device, algo, 4, make=network).state)
 
 

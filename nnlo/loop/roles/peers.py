@@ -197,14 +197,14 @@ class AllreduceWorker(LoopCollectiveWorker):
         return self._context.torch_group
 
     def _make_exchange(self) -> Exchange:
-        codec = self._make_reducer() if self._job.algorithm.codec else None
+        codec = self._choice.make_reducer(self._init_context().stream) if self._job.algorithm.codec else None
         self._group.buffer_sum = None
         distributed = self._state.objects.distributed
         record_size = row_size(len(self._job.sum_names)) + 2
         self.rendezvous = StepRendezvous(
             self._workers, self._engine, self._context.watchdog, record_size, distributed, self._state.norm_names
         )
-        self.mean = GradientMean(self.rendezvous, self._bucket_group, self._link, codec, self._bucket_bytes)
+        self.mean = GradientMean(self.rendezvous, self._bucket_group, self._link, codec, self._choice.bucket_bytes)
         slots = self._context.optimized.layout.parameters
         parameters = [find_parameter(self._context.module, slot.name) for slot in slots]
         if averaged := [parameter for parameter in parameters if parameter not in distributed.parameters]:

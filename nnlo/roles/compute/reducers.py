@@ -1,6 +1,6 @@
 """Ways to combine the updates of all workers into one vector that each of them gets.
 
-`CollectiveWorker._make_reducer` chooses the `Reducer` by the gradient:
+`ReducerChoice.make_reducer` chooses the `Reducer` by the gradient:
 
 - The gradient of a job's only worker is its own mean (`LoneMean`).
 - A small gradient travels with the round's statistics, in one collective (`FusedStatsMean`).

@@ -10,8 +10,8 @@ from nnlo import Algo
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.optim import Schedule
-from nnlo.roles.peers.collective import EncodedReducer
 from nnlo.roles.peers.encoded import schemes
+from nnlo.roles.peers.encoded.reducer import EncodedReducer
 from tests.support.compressed_jobs import LR, close, data, trained
 from tests.support.jobs import same_bits
 from tests.support.peer_runs import run

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from nnlo.roles.compute.device_link import CpuLink
-from nnlo.roles.peers.collective import EncodedReducer
+from nnlo.roles.peers.encoded.reducer import EncodedReducer
 from nnlo.roles.peers.encoded.schemes import choose_mean
 from nnlo.runtime.memory import zeros
 from tests.support.codecs import ALL, codec_of, layout_of
