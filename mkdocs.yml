@@ -47,13 +47,12 @@ nav:
   - Coming from NNLO: coming-from-nnlo.md
   - Bring your code:
       - Train with fit: howto/pytorch.md
-      - Score a test set: howto/test.md
       - Keep a custom training loop: howto/loop.md
-      - Evaluate a custom training loop: howto/evaluate.md
+      - Evaluate a model: howto/evaluate.md
       - Convert other loops: howto/loop-patterns.md
       - Convert a DDP script: howto/ddp.md
       - Any number of ranks: howto/split.md
-      - Samples of unequal size: howto/sizes.md
+      - Unequal samples and workers: howto/unequal.md
       - Gradient accumulation: howto/micro-batches.md
       - Large models: howto/large.md
       - Write your own step: howto/steps.md
@@ -71,17 +70,13 @@ nav:
       - Choose a mode: howto/modes.md
       - Learning rates and stopping: howto/rates.md
       - Search hyperparameters: howto/search.md
-      - Size a search: howto/search-size.md
       - Search any function: howto/search-function.md
-      - Trade accuracy against size: howto/search-objectives.md
-      - Run a long search: howto/search-long.md
       - Watch a run: howto/watching.md
       - L-BFGS and the full batch: howto/lbfgs.md
       - Train a GAN: howto/gan.md
   - Run a job:
       - Run on a cluster: howto/cluster.md
       - Train on GPUs: howto/gpus.md
-      - Unequal workers: howto/unequal.md
       - Save and resume: howto/checkpoints.md
       - Survive failures: howto/restarts.md
       - Reproducible runs: howto/reproducibility.md
@@ -93,10 +88,7 @@ nav:
       - Write an algorithm: howto/algorithm.md
       - The shape of a minimum: howto/landscape.md
       - Robots that map a floor plan: howto/lidar.md
-  - Results:
-      - Scaling: scaling.md
-      - Benchmarks: benchmarks.md
-      - Studies: studies.md
+  - Benchmarks: benchmarks.md
   - Reference by topic:
       - Runs and callbacks: reference/runs.md
       - Models: reference/models.md
@@ -104,7 +96,6 @@ nav:
       - Gathering and collectives: reference/gather.md
       - Data: reference/data.md
       - HDF5 files: reference/hdf5.md
-      - Gradient accumulation: reference/accumulation.md
       - Randomness: reference/randomness.md
       - Optimizers and schedulers: reference/optimizers.md
       - Resuming: reference/resuming.md
@@ -117,7 +108,6 @@ nav:
       - Jobs: reference/jobs.md
   - Algorithms:
       - Modes: reference/modes.md
-      - Learning rate scaling: reference/rates.md
       - Communication: reference/communication.md
   - Options and formats:
       - Options: reference/options.md

@@ -1,4 +1,4 @@
-"""Draws the plots of docs/studies.md, gem.png and votes.png, from what benchmarks/studies/convergence.py has measured.
+"""Draws gem.png and votes.png of docs/benchmarks.md from what benchmarks/studies/convergence.py has measured.
 
     python benchmarks/studies/convergence.py --shapes --out shapes.json
     python -m docs.pictures.modes shapes.json

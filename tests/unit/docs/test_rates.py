@@ -1,4 +1,4 @@
-"""The table of factors in the reference is what `--scale auto` chooses."""
+"""The table of factors in the manual is what `--scale auto` chooses."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from nnlo.algos import MODES
 from nnlo.algos.scaling import Situation
 from nnlo.optim import OptimizerSpec
 
-PAGE = (Path(__file__).parents[3] / "docs" / "reference" / "rates.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs" / "howto" / "rates.md").read_text()
 
 #: The formulas as the page spells them, for m workers that train on t batches each.
 FORMULAS: dict[str, Callable[[int, int], float]] = {
