@@ -8,7 +8,7 @@ Some jobs differ from the plain exchange with a parameter server:
   to the master instead.
 - Several servers. A `ShardedChannel` cuts the update into slices, and joins those of the reply. Rank 0's `LeadStore`
   orders the other servers to repeat each of its steps and replies.
-- Gossip. A `NeighbourExchange` brings the neighbours' vectors, which the algorithm mixes. Statistics and decisions
+- Gossip. A `NeighbourTraffic` brings the neighbours' vectors, which the algorithm mixes. Statistics and decisions
   travel beside the rounds (`roles/peers/node_mail.py`).
 
 With `--n-masters`, some ranks are an `Aggregator`. With `--n-processes`, a worker's further ranks are each a

@@ -20,7 +20,7 @@ from nnlo.loop.roles.step_rendezvous import RECORD, WEIGHT, Call, Rows, StepRend
 from nnlo.model.backward.gradient_tracker import GradientTracker, split_into_runs
 from nnlo.roles.compute.buckets import BucketQueue
 from nnlo.roles.compute.device_link import DeviceLink, DirectLink
-from nnlo.roles.compute.reducers import Exchange, Reducer
+from nnlo.roles.compute.reducers import PeerTraffic, Reducer
 from nnlo.roles.peers.encoded.cast_buckets import BucketedCast
 from nnlo.tensors.flat import Layout, make_slots
 from nnlo.tensors.gather.messages import read_flags, read_gradients, write_gradients
@@ -37,7 +37,7 @@ _MOST_OPEN_SUMS = 8
 
 
 @dataclass(eq=False, repr=False)
-class GradientMean(Exchange):
+class GradientMean(PeerTraffic):
     """All-reduces `.grad` to its weighted mean, through flat buckets. An inf or nan on one worker reaches all.
 
     The end of a round has nothing left to combine or to reject: the script has stepped by then.

@@ -35,7 +35,7 @@ from nnlo.roles.broadcast import broadcast_tensors, broadcast_tree
 from nnlo.roles.compute.device_link import HostFlag
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.late_results import DeviceTimer
-from nnlo.roles.compute.reducers import Exchange, wait_for
+from nnlo.roles.compute.reducers import PeerTraffic, wait_for
 from nnlo.roles.compute.stats import NO_FULL_REPORT, RoundStats, row_size
 from nnlo.roles.peers.collective import CollectiveWorker
 from nnlo.roles.peers.gossip import GossipWorker
@@ -196,7 +196,7 @@ class AllreduceWorker(LoopCollectiveWorker):
         """The torch.distributed group that all-reduces the gradients between GPUs; None if there is none."""
         return self._context.torch_group
 
-    def _make_exchange(self) -> Exchange:
+    def _make_traffic(self) -> PeerTraffic:
         codec = self._choice.make_reducer(self._init_context().stream) if self._job.algorithm.codec else None
         self._group.buffer_sum = None
         distributed = self._state.objects.distributed

@@ -29,7 +29,7 @@ from nnlo.loop.roles.averaging import GradientMean
 from nnlo.loop.roles.setup import AllreduceRoles
 from nnlo.loop.roles.step_rendezvous import Call, StepRendezvous
 from nnlo.loop.state import Gradients
-from nnlo.loop.stepping.base import Differentiate, Stepping, Within
+from nnlo.loop.stepping.base import Differentiate, Stepping, TorchCall
 from nnlo.loop.stepping.terms import LoopTerms
 from nnlo.manager.sharing import broadcast_optimizer
 from nnlo.model.global_batch.backflow import stop_nan
@@ -291,7 +291,7 @@ class AveragedStepping(Stepping):
             state.loss_weight = None
 
     def _take_step(self, optimizer: Optimizer, step: partial[Any], closure: Any) -> Any:
-        if Within.BACKWARD in self._within:  # by a hook of a parameter
+        if TorchCall.BACKWARD in self._within:  # by a hook of a parameter
             if self._driver.worker.world_size > 1 and not all(map(is_sharded, list_parameters(optimizer))):
                 refuse(STEP_IN_BACKWARD)
             if "micro_batch" in self._collectives.options:

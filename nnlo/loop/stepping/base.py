@@ -32,7 +32,7 @@ from nnlo.torch_compat import mark_stepped
 Differentiate = Callable[..., None]
 
 
-class Within(Enum):
+class TorchCall(Enum):
     """The torch call that is in progress, from which a hook or a closure may call back into nnlo."""
 
     BACKWARD = auto()
@@ -63,7 +63,7 @@ class Stepping(ABC):
         self._driver = collectives.driver
         self._mode = collectives.options["mode"]
         self._watched: set[Tensor] = set()
-        self._within: list[Within] = []
+        self._within: list[TorchCall] = []
         self._has_foreign_gradients = False
         self.state = collectives.state
         self.handover = self._driver.handover
@@ -86,7 +86,7 @@ class Stepping(ABC):
             self._progress.at_finish.enter_context(parameter.register_post_accumulate_grad_hook(self._note_gradient))
 
     def _note_gradient(self, parameter: Tensor) -> None:
-        self._has_foreign_gradients |= Within.BACKWARD not in self._within
+        self._has_foreign_gradients |= TorchCall.BACKWARD not in self._within
 
     def _wrap_method(self, optimizer: Optimizer, name: str, wrapper: Callable[..., Any]) -> None:
         """Have the optimizer's method `name` call `wrapper(optimizer, original, ...)` until the training ends."""
@@ -174,9 +174,9 @@ class Stepping(ABC):
             batches = batches._replace(reads_terms=True, is_zipped=batch is None and len(batches.new) > 1)
         elif batches.weight and self.divides_batches:
             batches = batches._replace(divisor=divisor)
-        is_evaluated_again = Within.STEP in self._within and self.state.has_pending_gradients  # by a closure
+        is_evaluated_again = TorchCall.STEP in self._within and self.state.has_pending_gradients  # by a closure
         micro_step = self._add_gradient(loss, batches, keywords, differentiate or loss.backward)
-        if Within.STEP in self._within and self.handover.stage is Stage.TRAINING:
+        if TorchCall.STEP in self._within and self.handover.stage is Stage.TRAINING:
             self._driver.engine.note_evaluation()  # of a closure, so that a long step is no stall
         if micro_step is None or self._progress.is_halted:
             self._drop_step()
@@ -217,16 +217,16 @@ class Stepping(ABC):
     def _enter_micro_step(self, batches: LossBatches) -> MicroStep | None:
         """Return the record of the work on `batches`, which is new for a new batch; None if training has stopped."""
         micro_step = self.handover.micro_step
-        if micro_step is None or (batches.new and Within.STEP not in self._within):
+        if micro_step is None or (batches.new and TorchCall.STEP not in self._within):
             micro_step = self._progress.begin_micro_step(batches.samples, next(iter(batches.new), None))
         self._collectives.fetcher.train_on(batches)
         return micro_step
 
     def call_backward(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
         """Call `function`, a backward pass, so that its gradients are not mistaken for a plain `loss.backward()`."""
-        self._call(Within.BACKWARD, function, *args, **kwargs)
+        self._call(TorchCall.BACKWARD, function, *args, **kwargs)
 
-    def _call(self, within: Within, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def _call(self, within: TorchCall, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._within.append(within)
         try:
             return function(*args, **kwargs)
@@ -248,7 +248,7 @@ class Stepping(ABC):
 
     def _step(self, optimizer: Optimizer, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         driver = self._driver
-        if Within.STEP in self._within or driver.is_running or self._progress.is_finished or not driver.is_open:
+        if TorchCall.STEP in self._within or driver.is_running or self._progress.is_finished or not driver.is_open:
             return original(*args, **kwargs)
         if self._progress.is_halted or driver.has_lost_worker:
             mark_stepped(optimizer)
@@ -266,7 +266,7 @@ class Stepping(ABC):
     def _take_step(self, optimizer: Optimizer, step: functools.partial[Any], closure: Any) -> Any:
         """Perform `optimizer.step()` as this mode defines it; `step` is the original with the script's arguments."""
         with self._driver.trace.span("optimizer"):
-            result = self._call(Within.STEP, step)
+            result = self._call(TorchCall.STEP, step)
         self._end_step(optimizer)
         return result
 
@@ -312,7 +312,7 @@ class Stepping(ABC):
 
     def _refuse_unprepared(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         objects = self.state.objects
-        if Within.STEP in self._within or self._driver.is_running or self.handover.stage is Stage.DONE:
+        if TorchCall.STEP in self._within or self._driver.is_running or self.handover.stage is Stage.DONE:
             return
         if optimizer not in objects and {*nn.ModuleList(objects.modules).parameters()} & {*list_parameters(optimizer)}:
             refuse(UNPREPARED_STEP, kind=type(optimizer).__name__)

@@ -26,7 +26,14 @@ from nnlo.model.global_batch.terms import nodes
 from nnlo.model.global_batch.terms.form import Form
 from nnlo.model.global_batch.terms.nonlinear import read_witness
 from nnlo.model.global_batch.terms.reading import read_form
-from nnlo.model.global_batch.terms.shares import LossSummary, PartLosses, Plan, Summariser, find_shares, make_summands
+from nnlo.model.global_batch.terms.shares import (
+    LossSummary,
+    PartLosses,
+    Summariser,
+    WeightingPlan,
+    find_shares,
+    make_summands,
+)
 from nnlo.model.global_batch.terms.weighing import weigh_terms
 from nnlo.tensors.rows import Bytes
 
@@ -48,9 +55,11 @@ _NEGATIVE = (
     "output, labels = nnlo.gather((output, labels))"
 )
 _REFUSALS = {
-    Plan.NONLINEAR: _NONLINEAR,
-    Plan.IN_DOUBT: f"run.backward(): the workers' parts may not give the gradient of the batch, since {IN_DOUBT}",
-    Plan.HIDDEN: f"run.backward(): the workers' parts cannot be weighted, since {HIDDEN}, or pass samples=",
+    WeightingPlan.NONLINEAR: _NONLINEAR,
+    WeightingPlan.IN_DOUBT: (
+        f"run.backward(): the workers' parts may not give the gradient of the batch, since {IN_DOUBT}"
+    ),
+    WeightingPlan.HIDDEN: f"run.backward(): the workers' parts cannot be weighted, since {HIDDEN}, or pass samples=",
 }
 
 
@@ -158,12 +167,12 @@ class LoopTerms:
             self._refusal = _REFUSALS[plan]
         elif any(are_late) and any(divisor < 0 for part in comparison.parts for divisor in part.divisors):
             self._refusal = _NEGATIVE
-        elif plan is Plan.DIFFERENT and not all(map(_follows_samples, comparison.filled)):
+        elif plan is WeightingPlan.DIFFERENT and not all(map(_follows_samples, comparison.filled)):
             self._refusal = _DIFFERENT
-        elif plan in (Plan.KEEP, Plan.BY_DIVISORS) and len(comparison.filled) > 1:
+        elif plan in (WeightingPlan.KEEP, WeightingPlan.BY_DIVISORS) and len(comparison.filled) > 1:
             self._refusal = self._watch.find_fault([part for part in parts if not part[0].is_blank])
         by_samples = math.nan if any(are_late) else None
-        if plan is not Plan.BY_DIVISORS or self._refusal:
+        if plan is not WeightingPlan.BY_DIVISORS or self._refusal:
             return None, by_samples
         sample_share = comparison.share(own, "samples")
         if any(part.needs_device for part in comparison.parts):

@@ -23,7 +23,7 @@ from nnlo.data.cut import BatchCut, Shares
 from nnlo.roles.compute.device_link import DeviceLink
 from nnlo.roles.compute.device_reducers import BufferSum
 from nnlo.roles.compute.engine import GradientEngine
-from nnlo.roles.compute.reducers import Exchange, Reducer, Sum, wait_for
+from nnlo.roles.compute.reducers import PeerTraffic, Reducer, Sum, wait_for
 from nnlo.roles.compute.stats import RoundStats, StatsAllGather, StatsWithBuffers
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 
@@ -45,7 +45,7 @@ class BatchGroup:
         norms_sum: After `combine_buffers`, what the ranks' own batches do to the running statistics.
     """
 
-    reducer: Exchange
+    reducer: PeerTraffic
     stats_gather: StatsAllGather
     buffer_sum: BufferSum | None = None
     norms_sum: Tensor

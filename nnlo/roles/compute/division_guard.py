@@ -34,14 +34,14 @@ from nnlo.model.global_batch.terms.shares import (
     UNUSUAL_DIGEST,
     LossSummary,
     PartLosses,
-    Plan,
     Summariser,
+    WeightingPlan,
     find_shares,
     make_summands,
 )
 from nnlo.model.global_batch.terms.weighing import summarise_result, weigh_result
 from nnlo.model.losses import Loss
-from nnlo.roles.compute.step_calls import Sequel, StepCalls
+from nnlo.roles.compute.step_calls import NextAction, StepCalls
 from nnlo.roles.context import RankContext
 from nnlo.tensors.rows import Bytes
 from nnlo.training.plan.job_plan import JobPlan
@@ -55,7 +55,7 @@ _DIFFERENT = (
     "the losses of the parts have different terms, or divide each column by itself: compute each mean as a term of its "
     "own, also for no rows"
 )
-_REASONS = {Plan.DIFFERENT: _DIFFERENT, Plan.IN_DOUBT: IN_DOUBT, Plan.HIDDEN: HIDDEN}
+_REASONS = {WeightingPlan.DIFFERENT: _DIFFERENT, WeightingPlan.IN_DOUBT: IN_DOUBT, WeightingPlan.HIDDEN: HIDDEN}
 #: So many epochs begin with a trial. A later one does if so many steps have passed since the last trial.
 _TRIED_EPOCHS = 10
 _STEPS_BETWEEN_TRIALS = 200
@@ -130,14 +130,14 @@ class DivisionGuard:
 
     async def repeat_trial(self, find_fault: Callable[[], str]) -> None:
         self._steps_since_trial = 0
-        await self._agree(Sequel.DONE, find_fault())
+        await self._agree(NextAction.DONE, find_fault())
         self.defers = self._may_defer
 
-    async def _agree(self, sequel: Sequel, fault: str = "") -> None:
+    async def _agree(self, next_action: NextAction, fault: str = "") -> None:
         messages = await self._calls.compare(
-            Sequel.GIVE_UP if fault else sequel, np.frombuffer(fault.encode(), np.uint8)
+            NextAction.GIVE_UP if fault else next_action, np.frombuffer(fault.encode(), np.uint8)
         )
-        if self._calls.sequel is Sequel.GIVE_UP:
+        if self._calls.next_action is NextAction.GIVE_UP:
             self._warn_of_giving_up(next(bytes(message).decode() for message in messages if len(message)))
 
     def _warn_of_giving_up(self, reason: str) -> None:
@@ -183,62 +183,64 @@ class DivisionGuard:
         result, form = self._started
         return summarise_result(result, form, self._summarise, math.nan, reads_devices)
 
-    def _choose_sequel(self, form: Form) -> Sequel:
+    def _choose_next_action(self, form: Form) -> NextAction:
         """Try a new form in its steps 1, 2, 4, 8 and so on, until a trial has shown it."""
         self._new_form = None
         if not self._is_new(form) or self._calls.has_given_up:
-            return Sequel.DONE
+            return NextAction.DONE
         self._untried[form.signature] += 1
         if self._untried[form.signature].bit_count() > 1:
-            return Sequel.WHOLE
+            return NextAction.WHOLE
         self._new_form = form.keys
-        return Sequel.TRY
+        return NextAction.TRY
 
     async def compare(self) -> None:
         """Meet the other workers, also if a late gather has kept the step from `read`.
 
         Raises:
-            PartGivenUp: If `StepCalls.sequel` does not let the step go on.
+            PartGivenUp: If `StepCalls.next_action` does not let the step go on.
         """
         calls = self._calls
         if self._started is None:
-            await calls.compare(Sequel.GIVE_UP, np.zeros(0, np.uint8))
+            await calls.compare(NextAction.GIVE_UP, np.zeros(0, np.uint8))
             self._warn_of_giving_up(_LATE_GATHER)
             raise PartGivenUp
         own = self._own
-        sequel = max(self._choose_sequel(self._started[1]), Sequel.SUM if own.needs_device else Sequel.DONE)
-        messages = await calls.compare(sequel, own.encode())
+        next_action = max(
+            self._choose_next_action(self._started[1]), NextAction.SUM if own.needs_device else NextAction.DONE
+        )
+        messages = await calls.compare(next_action, own.encode())
         # Followers could not take part in a sum on the devices.
-        if calls.sequel is Sequel.SUM and (calls.has_followers or _decode(messages).needs_reading):
+        if calls.next_action is NextAction.SUM and (calls.has_followers or _decode(messages).needs_reading):
             own = self._summarise_started(reads_devices=True)
-            messages = await calls.compare(Sequel.DONE, own.encode())
-        if calls.sequel is Sequel.GIVE_UP:
+            messages = await calls.compare(NextAction.DONE, own.encode())
+        if calls.next_action is NextAction.GIVE_UP:
             self._warn_of_giving_up(_LATE_GATHER)
-        if calls.sequel > Sequel.SUM:
+        if calls.next_action > NextAction.SUM:
             self._give_up_part(_UNTRIED)
         self._follow(own, _decode(messages))
 
     def _follow(self, own: LossSummary, comparison: PartLosses) -> None:
         plan = comparison.choose_plan()
-        if plan in _REASONS or (plan is Plan.BY_DIVISORS and comparison.is_ambiguous):
-            self._calls.sequel = Sequel.WHOLE
+        if plan in _REASONS or (plan is WeightingPlan.BY_DIVISORS and comparison.is_ambiguous):
+            self._calls.next_action = NextAction.WHOLE
             self._give_up_part(_REASONS.get(plan, _DIFFERENT))
         shares = None
-        if plan is Plan.BY_DIVISORS and self._calls.sequel is Sequel.SUM:
+        if plan is WeightingPlan.BY_DIVISORS and self._calls.next_action is NextAction.SUM:
             assert self._started is not None and self._torch_group is not None
             summands = make_summands(self._started[1], len(comparison.terms), self._device)
             sums = summands.clone()
             self._torch_group.all_reduce(sums).wait()  # the device does, and the host goes on
             shares = find_shares(summands, sums, comparison.share(own, "samples"))
-        elif plan is Plan.BY_DIVISORS:
+        elif plan is WeightingPlan.BY_DIVISORS:
             shares = comparison.find_shares(own)
-        if plan is not Plan.KEEP:
+        if plan is not WeightingPlan.KEEP:
             summed = self._loss.step.summed_numbers
             self._weigh = partial(weigh_result, own=own, comparison=comparison, shares=shares, summed=summed)
 
     def _give_up_part(self, reason: str) -> NoReturn:
         self._started = None
-        if self._calls.sequel is Sequel.WHOLE:
+        if self._calls.next_action is NextAction.WHOLE:
             self._whole_steps += 1
             is_frequent = self._whole_steps >= max(WARNED_BATCHES, WARNED_SHARE * self._steps)
             if is_frequent and not self._has_warned and self._calls.is_first_caller:
@@ -247,7 +249,7 @@ class DivisionGuard:
         raise PartGivenUp
 
     async def try_form(self, find_fault: Callable[[FormKeys], str]) -> None:
-        """After `Sequel.TRY`, try the form if it is new to this worker. If the sequel stays, repeat the step."""
+        """After `NextAction.TRY`, try the form if it is new to this worker. If `TRY` stays, repeat the step."""
         assert self.trial is not None
         fault = ""
         is_right = True
@@ -256,7 +258,7 @@ class DivisionGuard:
             is_right = form.signature in self.trial.signatures
             if not (fault or self.trial.signatures) and self._untried.total() >= _MOST_UNTRIED:
                 fault = _UNTRIED
-        await self._agree(Sequel.TRY if is_right else Sequel.WHOLE, fault)
+        await self._agree(NextAction.TRY if is_right else NextAction.WHOLE, fault)
 
     def complete(self, result: StepResult) -> StepResult:
         """The `GradientStep.complete` of such a step. One that fp16 repeats has a new graph, and the same shares."""

@@ -24,7 +24,7 @@ from nnlo.model.manual.step import ManualStep
 from nnlo.model.sync_norm.layers import BatchCounts, SyncNorms, list_norms
 from nnlo.roles.compute.engine import GradientEngine
 from nnlo.roles.compute.loss_joiner import describe_unequal_parts
-from nnlo.roles.compute.step.attempt import BatchHook, Way
+from nnlo.roles.compute.step.attempt import AttemptKind, BatchHook
 from nnlo.roles.compute.step_calls import LOSS_SCALE, WEIGHTS, NormCalls, StepCalls
 from nnlo.roles.compute.step_thread import StepThread
 from nnlo.roles.context import RankContext
@@ -94,7 +94,7 @@ class PausingEngine(GradientEngine):
             return StepCalls(workers)
         return NormCalls(workers, self._room, self._torch_group, self._device)
 
-    async def _attempt(self, batch: Batch, before: BatchHook, after: BatchHook, way: Way) -> None:
+    async def _attempt(self, batch: Batch, before: BatchHook, after: BatchHook, way: AttemptKind) -> None:
         self.step_samples = batch.samples
         self._holds_buckets = False
         if batch.samples:

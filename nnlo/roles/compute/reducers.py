@@ -38,7 +38,7 @@ Sum = Callable[[Tensor], Awaitable[None]]
 PIECE_BYTES = 8 << 20
 
 
-class Exchange:
+class PeerTraffic:
     """A worker's traffic with its peers. A round calls `submit` or `submit_empty`, then `start_stats_exchange`."""
 
     #: What a rank sends and receives in a round.
@@ -114,8 +114,8 @@ class Exchange:
         """Restore the two parts of a `state_dict`; `own` is empty on a rank that starts anew."""
 
 
-class Reducer(Exchange, ABC):
-    """An exchange that ends each round by combining the submitted updates into one vector."""
+class Reducer(PeerTraffic, ABC):
+    """Traffic that ends each round by combining the submitted updates into one vector."""
 
     @abstractmethod
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:

@@ -26,7 +26,7 @@ from nnlo.roles.compute.division_guard import WARNED_BATCHES, WARNED_SHARE
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.pausing_engine import PausingEngine, T
 from nnlo.roles.compute.reducers import share_tree
-from nnlo.roles.compute.step.attempt import BatchHook, Way
+from nnlo.roles.compute.step.attempt import AttemptKind, BatchHook
 from nnlo.roles.compute.step_calls import CallsDiffer, NormCalls
 from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import RngState
@@ -97,7 +97,7 @@ class RetryingEngine(PausingEngine):
         with torch.compiler.set_stance("force_eager") if self._is_eager else nullcontext():
             return super()._run_with_norms(work)
 
-    async def _attempt(self, batch: Batch, before: BatchHook, after: BatchHook, way: Way) -> None:
+    async def _attempt(self, batch: Batch, before: BatchHook, after: BatchHook, way: AttemptKind) -> None:
         """The results count only once it is known that all workers have made the same calls."""
         weights: list[Any] = []
         sums = self.metric_sums.clone()
@@ -112,7 +112,7 @@ class RetryingEngine(PausingEngine):
         for weight in weights:
             after(weight)
 
-    async def _attempt_calls(self, batch: Batch, before: BatchHook, after: BatchHook, way: Way) -> None:
+    async def _attempt_calls(self, batch: Batch, before: BatchHook, after: BatchHook, way: AttemptKind) -> None:
         """Run the step up to its last call."""
         await super()._attempt(batch, before, after, way)
 
@@ -182,8 +182,8 @@ class RetryingManualEngine(RetryingEngine):
         super().connect(workers)
         self.prefetcher.loader.keeps_whole = True
 
-    async def _attempt_calls(self, batch: Batch, before: BatchHook, after: BatchHook, way: Way) -> None:
-        if way is not Way.WHOLE:
+    async def _attempt_calls(self, batch: Batch, before: BatchHook, after: BatchHook, way: AttemptKind) -> None:
+        if way is not AttemptKind.WHOLE:
             await super()._attempt_calls(batch, before, after, way)
             await self.end_step()
             return

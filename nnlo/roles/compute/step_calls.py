@@ -60,7 +60,7 @@ class CallsDiffer(TrainingError):
     """The workers of a step make different calls. All of them get this error from the same collective."""
 
 
-class Sequel(IntEnum):
+class NextAction(IntEnum):
     """How a step goes on after the workers have compared their losses. The highest that any worker asks for holds."""
 
     DONE = 0
@@ -86,8 +86,8 @@ class StepCalls:
 
     Attributes:
         has_followers: Whether some worker has only followed the last call.
-        sequel: The outcome of the last `compare`, also on the workers that have only followed it.
-        has_given_up: Whether that has ever been `Sequel.GIVE_UP`.
+        next_action: The outcome of the last `compare`, also on the workers that have only followed it.
+        has_given_up: Whether that has ever been `NextAction.GIVE_UP`.
     """
 
     def __init__(self, workers: CollectiveTransport, most_bytes: int = MOST_GATHERED_BYTES) -> None:
@@ -96,7 +96,7 @@ class StepCalls:
         self._meeting = open_meeting(workers, _MOST_BYTES + 1, most_bytes)
         self._are_callers: list[bool] = []
         self.has_followers = False
-        self.sequel = Sequel.DONE
+        self.next_action = NextAction.DONE
         self.has_given_up = False
 
     def list_callers(self) -> list[int]:
@@ -115,15 +115,15 @@ class StepCalls:
             raise CallsDiffer(_MISMATCH)
         return torch.from_numpy(np.sum(vectors, axis=0))
 
-    async def compare(self, sequel: Sequel, message: Bytes) -> list[Bytes]:
-        """Ask for a `sequel`, and return the messages of all workers that do not only follow."""
-        await self._meet(TERMS, [message], sequel)
+    async def compare(self, next_action: NextAction, message: Bytes) -> list[Bytes]:
+        """Ask for a `next_action`, and return the messages of all workers that do not only follow."""
+        await self._meet(TERMS, [message], next_action)
         return list(compress(await self._receive(), self._are_callers))
 
     async def follow_comparisons(self) -> None:
         """Follow the other workers' calls of `compare` in a step that makes no other calls."""
         await self.follow_one()
-        while self.sequel in (Sequel.SUM, Sequel.TRY) and any(self._are_callers):
+        while self.next_action in (NextAction.SUM, NextAction.TRY) and any(self._are_callers):
             await self.follow_one()
 
     async def gather(self, part: Part, weight: float, most_bytes: float) -> Parts | None:
@@ -221,8 +221,8 @@ class StepCalls:
         if len(made) > 1:
             raise CallsDiffer(_MISMATCH)
         if TERMS in made:
-            self.sequel = Sequel(int(max(self._read_weights())))
-            self.has_given_up |= self.sequel is Sequel.GIVE_UP
+            self.next_action = NextAction(int(max(self._read_weights())))
+            self.has_given_up |= self.next_action is NextAction.GIVE_UP
         return made.pop() if made else _FOLLOW
 
     def _read_weights(self) -> list[float]:
@@ -296,9 +296,9 @@ class NormCalls(StepCalls):
         await self._call(GATHER)
         return await super().gather(part, weight, most_bytes)
 
-    async def compare(self, sequel: Sequel, message: Bytes) -> list[Bytes]:
+    async def compare(self, next_action: NextAction, message: Bytes) -> list[Bytes]:
         await self._call(TERMS)
-        return await super().compare(sequel, message)
+        return await super().compare(next_action, message)
 
     async def follow_gather(self, dummy: Part) -> Parts | None:
         is_meeting = (await self._call(_FOLLOW)).call in (GATHER, GATHER_BACKWARD)

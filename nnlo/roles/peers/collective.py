@@ -40,8 +40,8 @@ from nnlo.roles.compute.late_results import ResultTable
 from nnlo.roles.compute.pausing_engine import PausingEngine
 from nnlo.roles.compute.reducers import (
     AllReduceMean,
-    Exchange,
     FusedStatsMean,
+    PeerTraffic,
     SharedMemoryMean,
     wait_for,
 )
@@ -110,7 +110,7 @@ class CollectiveWorker(PeerWorker):
         if keeps_no_state and is_one_batch and isinstance(self._job.algorithm, Allreduce):
             engine.defer_comparisons()
 
-    def _make_exchange(self) -> Exchange:
+    def _make_traffic(self) -> PeerTraffic:
         reducer = self._choice.make_reducer(self._init_context().stream)
         if isinstance(reducer, BucketedCast):
             reducer.follow(self._choice.make_bucket_source())

@@ -37,7 +37,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
 from nnlo.roles.packed_state import pack_state
 from nnlo.roles.peers.cycling import CyclingWorker
-from nnlo.roles.peers.neighbours import NeighbourExchange
+from nnlo.roles.peers.neighbours import NeighbourTraffic
 from nnlo.roles.peers.node_mail import Load, NodeMail, RoundReport, weights_bytes
 from nnlo.tensors.flat import HEADER_BYTES, Arena, is_all_finite
 from nnlo.tensors.ops import flag_finite
@@ -53,7 +53,7 @@ _REPORTS_AHEAD = 4
 class GossipWorker(CyclingWorker):
     """A peer that waits only for its neighbours; all else travels beside the rounds, by `NodeMail`."""
 
-    _reducer: NeighbourExchange
+    _reducer: NeighbourTraffic
 
     def __init__(self, transport: Transport, workers: CollectiveTransport, job: JobPlan, context: RankContext) -> None:
         self._nodes = list(workers.peers)  # a lost one stays among them until rank 0 announces a new graph
@@ -67,9 +67,9 @@ class GossipWorker(CyclingWorker):
         self._state_sends: list[SendRequest] = []
         self._weights_channel = transport.channel(transport.peers[tags.MASTER], tags.NODE_WEIGHTS, HEADER_BYTES)
 
-    def _make_exchange(self) -> NeighbourExchange:
+    def _make_traffic(self) -> NeighbourTraffic:
         init = self._init_context()
-        return NeighbourExchange(
+        return NeighbourTraffic(
             self.transport, self._job.gossip, init, self.model.update, self._mail.lost, self.model.staging
         )
 

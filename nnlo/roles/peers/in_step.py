@@ -22,7 +22,7 @@ from nnlo.optim.module_optimizer import ClosureOptimizer
 from nnlo.optim.optimizer_set import MeanRequest, OptimizerSet
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.pausing_engine import PausingEngine
-from nnlo.roles.compute.reducers import Exchange, Sum, share_tree, wait_for
+from nnlo.roles.compute.reducers import PeerTraffic, Sum, share_tree, wait_for
 from nnlo.roles.compute.repeating_engine import RepeatingEngine
 from nnlo.roles.compute.retrying_engine import RetryingManualEngine
 from nnlo.roles.compute.stats import RoundStats
@@ -44,7 +44,7 @@ _STEP, _CLOSURE, _EXPLICIT = range(3)
 _TOLERANCE = 1e-6
 
 
-class InStepMean(Exchange):
+class InStepMean(PeerTraffic):
     """Averages gradients within a step, weighted by samples, any number of times in a round.
 
     Before each mean, the workers tell each other what they are about to do, so that none waits for what never comes.
@@ -147,7 +147,7 @@ def _describe_call(call: float, occasion: float) -> str:
 class InStepWorker(CollectiveWorker):
     """Takes the step while it computes; the rest of the round averages the buffers, and decides whether it counts."""
 
-    def _make_exchange(self) -> Exchange:
+    def _make_traffic(self) -> PeerTraffic:
         calls = self._engine.calls if self._plan.syncs_norms else None
         self._mean = InStepMean(self._workers, self.model.x, self._group.add_up, calls)
         return self._mean

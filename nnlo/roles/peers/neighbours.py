@@ -17,7 +17,7 @@ from nnlo.comm.messages import Header, Kind
 from nnlo.compress import Compressor
 from nnlo.errors import PeerLost, TrainingError
 from nnlo.roles.compute.device_link import HostFlag
-from nnlo.roles.compute.reducers import Exchange
+from nnlo.roles.compute.reducers import PeerTraffic
 from nnlo.tensors.flat import HEADER_BYTES, align_up
 from nnlo.tensors.ops import flag_finite
 from nnlo.tensors.staging import Staging
@@ -104,7 +104,7 @@ class _LazyValues(Sequence[Value]):
         return self._read(self._indices[index])
 
 
-class NeighbourExchange(Exchange):
+class NeighbourTraffic(PeerTraffic):
     """Exchanges a node's update with its neighbours on the graph of each round.
 
     A round calls `begin_round`; `attach_estimate`, `attach_statistics` and `submit` once nothing is `unsent`; `send`;

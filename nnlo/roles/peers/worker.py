@@ -27,7 +27,7 @@ from nnlo.model.global_batch.terms.shares import ANY_DIGEST
 from nnlo.model.sync_norm.layers import list_norms, without_process_group
 from nnlo.roles.attributes import AttributeFollower
 from nnlo.roles.compute.engine import ComputeResult
-from nnlo.roles.compute.reducers import Exchange, barrier, broadcast_in_pieces, share_tree, wait_for
+from nnlo.roles.compute.reducers import PeerTraffic, barrier, broadcast_in_pieces, share_tree, wait_for
 from nnlo.roles.compute.stats import NO_FULL_REPORT, REQUESTED, SIGNALLED, RoundStats
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control, ControlReceiver
@@ -102,7 +102,7 @@ class PeerWorker(ABC):
 
     def _begin_group(self) -> None:
         """Begin to train with the present `_workers`; the state of reductions and codecs is reset."""
-        self._reducer = self._make_exchange()
+        self._reducer = self._make_traffic()
         self._partition.resize(self._workers.rank, self._workers.size)
 
     def _open_reporter(self) -> None:
@@ -565,7 +565,7 @@ class PeerWorker(ABC):
         """Run a round: compute an update, exchange it, and apply the result."""
 
     @abstractmethod
-    def _make_exchange(self) -> Exchange:
+    def _make_traffic(self) -> PeerTraffic:
         """How updates are combined among the current workers."""
 
     @abstractmethod

@@ -37,7 +37,7 @@ from nnlo.model.global_batch.terms.form import Term
 from nnlo.model.global_batch.terms.nonlinear import read_witness
 from nnlo.model.global_batch.terms.reading import read_form
 from nnlo.model.global_batch.terms.rows import Suspicion
-from nnlo.model.global_batch.terms.shares import PartLosses, Plan, Summariser
+from nnlo.model.global_batch.terms.shares import PartLosses, Summariser, WeightingPlan
 from nnlo.model.global_batch.terms.weighing import summarise_result, weigh_result
 from nnlo.model.inspect.generators import advance
 from nnlo.model.inspect.state import SavedState
@@ -139,13 +139,13 @@ class Passes:
         total = sum(outcome.weight for outcome in outcomes)
         comparison = PartLosses([outcome.terms.summary for outcome in outcomes if outcome.terms])
         plan = comparison.choose_plan()
-        if plan is Plan.NONLINEAR:
+        if plan is WeightingPlan.NONLINEAR:
             raise NoMeanError
-        if plan is Plan.HIDDEN and self.rule.weighs_terms:
+        if plan is WeightingPlan.HIDDEN and self.rule.weighs_terms:
             raise NoMeanError(HIDDEN)
         if not (self.rule.weighs_terms or self.rule.adds_parts) and comparison.is_in_doubt(Suspicion.COUNT):
             raise NoMeanError(IN_DOUBT)
-        if self.rule.weighs_terms and plan in (Plan.BY_SAMPLES, Plan.BY_DIVISORS):
+        if self.rule.weighs_terms and plan in (WeightingPlan.BY_SAMPLES, WeightingPlan.BY_DIVISORS):
             outcomes = self._run_parts(whole, parts, total or sum(part.samples for part in parts), comparison)
         elif total and not math.isclose(total, whole.outcome.weight, rel_tol=1e-5):  # as after a gather
             outcomes = self._run_parts(whole, parts, total)
@@ -286,7 +286,7 @@ class _Pass:
                     self._add_weight(term, factor / in_whole)
         if self.comparison is None:
             return result
-        is_by_divisors = self.comparison.choose_plan() is Plan.BY_DIVISORS
+        is_by_divisors = self.comparison.choose_plan() is WeightingPlan.BY_DIVISORS
         shares = self.comparison.find_shares(own) if is_by_divisors else None
         return weigh_result(result, form, own, self.comparison, shares, ())
 

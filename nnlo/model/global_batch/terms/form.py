@@ -28,7 +28,7 @@ ONE = 1.0
 _MOST_ALIKE = 4
 
 
-class Path(NamedTuple):
+class PathToLoss(NamedTuple):
     """What happens to a term on its way into the loss.
 
     Attributes:
@@ -74,7 +74,7 @@ class Term:
     node: Any
     output: int
     name: str
-    path: Path
+    path: PathToLoss
     divisor: Number | None = None
     factor: float = 1.0
     is_count: bool = True

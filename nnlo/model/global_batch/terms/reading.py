@@ -16,7 +16,7 @@ from typing import Any
 from torch import Tensor
 
 from nnlo.model.global_batch.terms import nodes
-from nnlo.model.global_batch.terms.form import ONE, Form, Number, Path, Term
+from nnlo.model.global_batch.terms.form import ONE, Form, Number, PathToLoss, Term
 from nnlo.model.global_batch.terms.nodes import list_operands, may_be_of_weights
 from nnlo.torch_compat import (
     has_nll_weights,
@@ -60,7 +60,7 @@ class _FormReader:
 
     def read(self, loss: Tensor) -> Form:
         form = self._form
-        pending = [(loss.grad_fn, loss.output_nr, Path())] if loss.grad_fn else []
+        pending = [(loss.grad_fn, loss.output_nr, PathToLoss())] if loss.grad_fn else []
         seen = set()
         while pending:
             node, output, path = pending.pop()
@@ -82,7 +82,7 @@ class _FormReader:
 
     # Above the terms.
 
-    def _pass(self, node: Any, name: str, path: Path) -> tuple[list[tuple[Any, int]], Path] | None:
+    def _pass(self, node: Any, name: str, path: PathToLoss) -> tuple[list[tuple[Any, int]], PathToLoss] | None:
         """Return the operands of a node that only combines terms, and their path; None if it is a term itself."""
         if name in nodes.LOSSES:
             return None
@@ -111,7 +111,7 @@ class _FormReader:
             return None
         return operands, self._apply_constant(node, is_product, path)
 
-    def _apply_constant(self, node: Any, is_product: bool, path: Path) -> Path:
+    def _apply_constant(self, node: Any, is_product: bool, path: PathToLoss) -> PathToLoss:
         saved = saved_argument(node, nodes.name_constant(node))
         if saved is None:
             self._form.hides_factor |= is_product
@@ -130,10 +130,10 @@ class _FormReader:
         constants = (*path.constants[-_MOST_BRANCHES:], constant)
         return path._replace(factor=_times(path.factor, constant), averagings=averagings, constants=constants)
 
-    def _divide(self, path: Path, divisor: float, tensor: Tensor | None = None) -> Path:
+    def _divide(self, path: PathToLoss, divisor: float, tensor: Tensor | None = None) -> PathToLoss:
         averagings = path.averagings + (divisor == self._form.samples)
         total = _times(path.divisor, divisor)
-        return Path(total, path.factor, divisor, tensor, averagings, path.is_listed, path.constants)
+        return PathToLoss(total, path.factor, divisor, tensor, averagings, path.is_listed, path.constants)
 
     def _holds_terms(self, start: tuple[Any, int]) -> bool:
         """Whether a tensor is made of finished means or sums, as a stack of the losses of several heads is."""

@@ -210,7 +210,7 @@ def count_repeats(form: Form) -> float:
     return (1 if are_heads else max(Counter(term.name for term in averaged).values())) / form.samples
 
 
-class Plan(Enum):
+class WeightingPlan(Enum):
     """What the parts of a batch have to do."""
 
     KEEP = auto()  # nothing: their weights give each term its share
@@ -250,40 +250,40 @@ class PartLosses:
         is_plain = len({part.layout for part in self.parts}) == 1 and all(part.has_pieces < 2 for part in self.parts)
         return not is_plain and any(part.needs_device for part in self.parts)
 
-    def choose_plan(self) -> Plan:
+    def choose_plan(self) -> WeightingPlan:
         plan = self._choose_plan()
         hides = max((part.hides for part in self.parts), default=0) if len(self.parts) > 1 else 0
-        is_hidden = (hides > 1 and plan is not Plan.NONLINEAR) or (hides and plan is Plan.BY_DIVISORS)
-        return Plan.HIDDEN if is_hidden else plan
+        is_hidden = (hides > 1 and plan is not WeightingPlan.NONLINEAR) or (hides and plan is WeightingPlan.BY_DIVISORS)
+        return WeightingPlan.HIDDEN if is_hidden else plan
 
-    def _choose_plan(self) -> Plan:
+    def _choose_plan(self) -> WeightingPlan:
         filled = self.filled
         if not filled or len(self.parts) == 1:
-            return Plan.KEEP
+            return WeightingPlan.KEEP
         first = filled[0]
         correspond = all(part.layout == first.layout for part in filled)
         if all(part.repeats for part in filled) and not (correspond and max(part.repeats for part in filled) < 1):
-            return Plan.BY_SAMPLES
+            return WeightingPlan.BY_SAMPLES
         if differ([part.witness for part in filled]):
-            return Plan.NONLINEAR
+            return WeightingPlan.NONLINEAR
         if self.is_in_doubt(Suspicion.IF_MEAN):
-            return Plan.IN_DOUBT
+            return WeightingPlan.IN_DOUBT
         pieces = [part.has_pieces for part in self.parts]
         if min(pieces) and max(pieces) > 1 and math.isnan(first.columns):
-            return Plan.BY_SAMPLES
+            return WeightingPlan.BY_SAMPLES
         if not correspond:
-            return Plan.DIFFERENT
+            return WeightingPlan.DIFFERENT
         if differ([part.columns for part in filled]) and all(part.divisors == first.divisors for part in filled):
-            return Plan.DIFFERENT
+            return WeightingPlan.DIFFERENT
         if not first.divisors:
-            return Plan.KEEP
+            return WeightingPlan.KEEP
         follows_samples = self._are_proportional([part.samples for part in self.parts])
         has_one_scale = all(part.factors == first.factors for part in filled)
         if follows_samples or (has_one_scale and not first.needs_samples):
             columns = ([part.divisors[index] if part.divisors else 0.0 for part in self.parts] for index in self.terms)
             if all(map(self._are_proportional, columns)):
-                return Plan.KEEP
-        return Plan.BY_DIVISORS
+                return WeightingPlan.KEEP
+        return WeightingPlan.BY_DIVISORS
 
     @property
     def terms(self) -> range:

@@ -58,7 +58,7 @@ _WEIGHTLESS = (
 )
 
 
-class Way(Enum):
+class AttemptKind(Enum):
     """How a batch is attempted."""
 
     DIVIDED = auto()  # each worker has its part, and they meet before the backward pass if the loss needs that
@@ -209,21 +209,21 @@ class Attempter:
         """A context in which the device may wait for other workers, which does not count as its own time."""
         return self.device_timer.waiting() if self.device_timer else nullcontext()
 
-    async def _attempt(self, batch: Batch, before: BatchHook, after: BatchHook, way: Way) -> None:
+    async def _attempt(self, batch: Batch, before: BatchHook, after: BatchHook, way: AttemptKind) -> None:
         """Run the step on this rank's samples of a batch; `PartStep.compute_part` names what this may raise."""
         guard = self._guard if self._weighs_terms else None
-        if way is Way.AGAIN:
+        if way is AttemptKind.AGAIN:
             await self._run(partial(self._forward_backward, batch, _do_nothing, after), 0)
         elif not batch.samples:  # it still takes part in what the other workers exchange within the batch
-            if way is Way.WHOLE:
+            if way is AttemptKind.WHOLE:
                 before(0)
             elif self._joiner:
                 await self._wait(self.calls.follow_one)
             elif guard and not guard.defers:
                 await self._wait(self.calls.follow_comparisons)
-        elif way is Way.DIVIDED and self._joiner:
+        elif way is AttemptKind.DIVIDED and self._joiner:
             await self._compute_in_halves(batch, before, after, partial(self._gather_rows, self._joiner))
-        elif way is Way.DIVIDED and guard and not (guard.defers and self.calls.has_given_up):
+        elif way is AttemptKind.DIVIDED and guard and not (guard.defers and self.calls.has_given_up):
             guard.begin(batch)
             await self._compute_in_halves(batch, before, after, self._compare_terms)
         else:

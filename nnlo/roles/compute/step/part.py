@@ -19,9 +19,9 @@ from nnlo.model.sync_norm.layers import FullGraphError
 from nnlo.roles.compute.division_guard import PartGivenUp
 from nnlo.roles.compute.loss_joiner import UnjoinableParts
 from nnlo.roles.compute.reducers import share_tree
-from nnlo.roles.compute.step.attempt import Attempter, BatchHook, Way
+from nnlo.roles.compute.step.attempt import Attempter, AttemptKind, BatchHook
 from nnlo.roles.compute.step.saver import StepSaver
-from nnlo.roles.compute.step_calls import CallsDiffer, Sequel
+from nnlo.roles.compute.step_calls import CallsDiffer, NextAction
 from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import restart_rnn_dropout
 from nnlo.training.plan.job_plan import JobPlan
@@ -75,9 +75,9 @@ class PartStep(Attempter):
         if self._is_deterministic:
             restart_rnn_dropout(self._device)
         if not self._may_take_back:
-            await self._attempt(part, before, after, Way.DIVIDED)
+            await self._attempt(part, before, after, AttemptKind.DIVIDED)
             return part
-        batch, way = part, Way.DIVIDED
+        batch, way = part, AttemptKind.DIVIDED
         while True:
             start = self.saver.save_attempt(batch)
             self._start = start if self._guard and self._guard.defers and not self.calls.has_given_up else None
@@ -85,22 +85,22 @@ class PartStep(Attempter):
                 await self._attempt(batch, before, after, way)
                 return batch if batch is part else replace(batch, missing=part.missing)
             except Overflow:  # of fp16
-                batch, way = self._take_back(start, batch), Way.AGAIN
+                batch, way = self._take_back(start, batch), AttemptKind.AGAIN
             except FullGraphError as error:  # synchronised BatchNorm breaks the graph of the user's `torch.compile`
                 self._stop_compiling(error)
                 batch = self._take_back(start, batch)
             except CallsDiffer as error:  # the parts have reached different BatchNorm layers
                 await self._end_calls(error)
-                batch, way = await self._give_up_part(start, part, self.calls.rank == 0), Way.WHOLE
+                batch, way = await self._give_up_part(start, part, self.calls.rank == 0), AttemptKind.WHOLE
             except UnjoinableParts:  # their outputs cannot be gathered for the loss
-                batch, way = await self._give_up_part(start, part, self.calls.is_first_caller), Way.WHOLE
+                batch, way = await self._give_up_part(start, part, self.calls.is_first_caller), AttemptKind.WHOLE
             except PartGivenUp:  # their losses have different terms, or a form that no trial has seen
                 if self._start:
                     return EMPTY_PART
-                if self.calls.sequel is Sequel.TRY and await self._try_form(start, batch):
+                if self.calls.next_action is NextAction.TRY and await self._try_form(start, batch):
                     batch = self._take_back(start, batch)
                 else:
-                    batch, way = await self._give_up_part(start, part, self.calls.is_first_caller), Way.WHOLE
+                    batch, way = await self._give_up_part(start, part, self.calls.is_first_caller), AttemptKind.WHOLE
 
     def _take_back(self, start: Snapshot, batch: Batch) -> Batch:
         """Undo an attempt that this worker is about to repeat, and return its batch as it was."""
@@ -162,7 +162,7 @@ class PartStep(Attempter):
         with self.saver.save_variables():
             try_form = partial(self._guard.try_form, partial(self._try_division, self._take_back(start, batch)))
             await self._wait(try_form, "setup")
-        return self.calls.sequel is Sequel.TRY
+        return self.calls.next_action is NextAction.TRY
 
     def defer_comparisons(self) -> None:
         """Compare the terms of the workers' losses after each round, which has one batch and can be repeated."""
