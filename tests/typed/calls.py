@@ -14,6 +14,8 @@ import nnlo
 from nnlo.api import SearchResult
 from nnlo.data.fold import Fold
 from nnlo.optim.schedules import Cosine
+from nnlo.roles.context import RankContext
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.stopping import EarlyStopping, TargetMetric
 
 model = nn.Linear(2, 2)
@@ -68,3 +70,12 @@ def refuse_wrong_types() -> None:
     nnlo.predict(model, data, device=torch.device("cpu"))  # type: ignore[arg-type]
     nnlo.search(build, space, data, lr=[0.1, 0.2], depth=3)  # type: ignore[call-overload]
     nnlo.search(objective, space, block_size=2.5)  # type: ignore[call-overload]
+
+
+def add_findings(job: JobPlan, context: RankContext) -> None:
+    assert_type(job.add(epochs=2, whole_reason=""), JobPlan)
+    assert_type(context.add(resuming=True), RankContext)
+    job.add(epoch=2)  # type: ignore[call-arg]
+    job.add(epochs="2")  # type: ignore[arg-type]
+    context.add(resumed=True)  # type: ignore[call-arg]
+    RankContext(device="cpu")  # type: ignore[arg-type]

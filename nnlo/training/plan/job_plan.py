@@ -36,7 +36,7 @@ from nnlo.training.config.run_config import RunConfig
 from nnlo.training.config.scored_set import ScoredFiles
 from nnlo.training.job import Job, with_micro_batches
 from nnlo.training.kind import TrainingKind
-from nnlo.training.plan.holder import FindingHolder
+from nnlo.training.plan.holder import UNSET, FindingHolder
 from nnlo.training.scale import AutoScale, Scale
 from nnlo.training.seeds import JobSeeds, SeedPurpose, derive_seed
 
@@ -76,22 +76,22 @@ class JobPlan(FindingHolder):
     Until a step decides otherwise, an attribute says what the user has asked for; see `Job` for those of the same name.
     """
 
-    request: Job
-    trains: bool  # False if the job only evaluates
-    config: RunConfig
-    topology: Topology
-    kind: TrainingKind
-    amp: torch.dtype | None
-    data_split: DataSplit | None
-    snapshots_per_epoch: int
-    built_modules: WeakValueDictionary[int, nn.Module]
-    seeds: JobSeeds
+    request: Job = UNSET
+    trains: bool = UNSET  # False if the job only evaluates
+    config: RunConfig = UNSET
+    topology: Topology = UNSET
+    kind: TrainingKind = UNSET
+    amp: torch.dtype | None = UNSET
+    data_split: DataSplit | None = UNSET
+    snapshots_per_epoch: int = UNSET
+    built_modules: WeakValueDictionary[int, nn.Module] = UNSET
+    seeds: JobSeeds = UNSET
 
     # What this rank reads.
-    data: Data
-    val_data: Data
-    train_files: list[str]
-    val_files: list[str]
+    data: Data = UNSET
+    val_data: Data = UNSET
+    train_files: list[str] = UNSET
+    val_files: list[str] = UNSET
     left_out_files: tuple[str, ...] = ()  # those of the training's folder or glob that are not among `train_files`
     scored_files: tuple[ScoredFiles, ...] = ()  # the validation and test files, which training must not overlap with
     inspected: tuple[tuple[Data, Mapping[str, FileSummary]], ...] = ()  # readers, with what they have inspected already
@@ -100,30 +100,33 @@ class JobPlan(FindingHolder):
 
     # What the job keeps of earlier runs.
     earlier: EarlierRun = EarlierRun()
-    earlier_split: dict[str, Any]  # the entry "split" in the provenance of the initial weights; empty without one
-    stored_shapes: str | None  # the resumed run's `Layout.shapes_digest`, if the model has got that run's constants
+    #: The entry "split" in the provenance of the initial weights; empty without one.
+    earlier_split: dict[str, Any] = UNSET
+    #: The resumed run's `Layout.shapes_digest`, if the model has got that run's constants.
+    stored_shapes: str | None = UNSET
 
     # How gradients become new weights.
-    builder: ModelBuilder  # which may have an optimizer for its model
-    algo: Algo  # what `algorithm` and `optimizer` were built from
-    algorithm: Algorithm
-    optimizer: OptimizerSpec | None  # the master's; None if the mode has none
-    is_optimizer_chosen: bool
-    has_user_rate: bool  # whether the learning rate is the user's choice
-    auto_scale: AutoScale | None  # the request to fit the job to its number of workers
-    scale: Scale | None  # the answer to `auto_scale`; None if nothing changes
-    scheduler: SchedulerFunction | None  # builds the schedulers for an optimizer
-    scheduler_interval: str | None  # "step" if any scheduler steps after each update, else "epoch"; None if undecided
+    builder: ModelBuilder = UNSET  # which may have an optimizer for its model
+    algo: Algo = UNSET  # what `algorithm` and `optimizer` were built from
+    algorithm: Algorithm = UNSET
+    optimizer: OptimizerSpec | None = UNSET  # the master's; None if the mode has none
+    is_optimizer_chosen: bool = UNSET
+    has_user_rate: bool = UNSET  # whether the learning rate is the user's choice
+    auto_scale: AutoScale | None = UNSET  # the request to fit the job to its number of workers
+    scale: Scale | None = UNSET  # the answer to `auto_scale`; None if nothing changes
+    scheduler: SchedulerFunction | None = UNSET  # builds the schedulers for an optimizer
+    #: "step" if any scheduler steps after each update, else "epoch"; None if undecided.
+    scheduler_interval: str | None = UNSET
     scheduler_intervals: tuple[tuple[str, int | None, str], ...] = ()  # the class, any length and the interval of each
 
     # What a step computes.
-    loss: Loss  # which also knows how to call the model
-    metrics: tuple[Metric, ...]
-    has_default_metrics: bool  # the user has named no metrics, so those that do not fit the model are dropped
+    loss: Loss = UNSET  # which also knows how to call the model
+    metrics: tuple[Metric, ...] = UNSET
+    has_default_metrics: bool = UNSET  # the user has named no metrics, so those that do not fit the model are dropped
     changing_in_loss: tuple[str, ...] = ()  # the buffers and the attributes of loss modules that training changes
 
     # How the workers divide a batch, so that its parts give the result of one process.
-    collates_whole: bool  # whether a batch is collated whole, and then cut by its rows
+    collates_whole: bool = UNSET  # whether a batch is collated whole, and then cut by its rows
     loss_rule: LossRule = LossRule()  # which samples the loss sees
     division: Division | None = None  # what the trial of this run, or of the earlier run, has decided
     whole_reason: str = ""  # why one rank computes each shared batch whole, and the cure; empty while they are divided
@@ -131,7 +134,7 @@ class JobPlan(FindingHolder):
     shares_by_default: bool = False  # whether all ranks validate although the user has not asked for that
 
     # How long the job trains.
-    epochs: int  # with `rounds`, the epochs that the rounds reach into
+    epochs: int = UNSET  # with `rounds`, the epochs that the rounds reach into
     rounds_in_epochs: float | None = None  # the length of `rounds` in epochs, with a fraction
     epoch_steps: int = 1  # the steps of an epoch; only `warmup_steps` needs them
 
