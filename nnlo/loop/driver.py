@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
-from dataclasses import astuple, dataclass, field
+from dataclasses import astuple
 from functools import partial
 from typing import Any, NoReturn
 
@@ -48,7 +48,6 @@ from nnlo.training.history import History
 from nnlo.training.seeds import JobSeeds
 
 
-@dataclass(eq=False, repr=False)
 class RoleDriver:
     """Owns this process's role coroutines, which are paused while the script runs, and resumes them on demand.
 
@@ -67,16 +66,24 @@ class RoleDriver:
         log: Ends the log that `init` was asked for. It is closed after the clean-ups, which may still write to it.
     """
 
-    _world: World
-    _topology: Topology
-    _devices: DeviceArguments
-    _objects: LoopObjects
-    _build_manager: Callable[[Length, JobSeeds], MPIManager] | None  # until the training has ended
-    _process_group: GroupOptions | None
-    servers: ScriptRelay = field(init=False)
-    roles: LoopRoles = field(init=False)
+    servers: ScriptRelay
+    roles: LoopRoles
 
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        world: World,
+        topology: Topology,
+        devices: DeviceArguments,
+        objects: LoopObjects,
+        build_manager: Callable[[Length, JobSeeds], MPIManager] | None,
+        process_group: GroupOptions | None,
+    ) -> None:
+        self._world = world
+        self._topology = topology
+        self._devices = devices
+        self._objects = objects
+        self._build_manager = build_manager  # until the training has ended
+        self._process_group = process_group
         self.has_asked_for_group = self._process_group is not None
         self._had_group = False  # when the training began
         self._session: Session | None = None

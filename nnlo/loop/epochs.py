@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Generator, Iterator, Sequence
-from dataclasses import dataclass
 from functools import partial
 from weakref import WeakSet
 
@@ -392,13 +391,15 @@ class StepLoop(CountedLoop):
         return True
 
 
-@dataclass(eq=False, repr=False)
 class LoopNumbers:
     """The iterator that `Run.epochs` and `Run.steps` return. It detects a `break` even if tqdm still holds it."""
 
-    _progress: Progress
-    _numbers: Generator[int, None, None]  # from `CountedLoop.run`
-    _left: WeakSet[Generator[int, None, None]]  # the generators that the script has left, and may still continue
+    def __init__(
+        self, progress: Progress, numbers: Generator[int, None, None], left: WeakSet[Generator[int, None, None]]
+    ) -> None:
+        self._progress = progress
+        self._numbers = numbers  # from `CountedLoop.run`
+        self._left = left  # the generators that the script has left, and may still continue
 
     def __next__(self) -> int:
         self._progress.is_in_loop_body = False

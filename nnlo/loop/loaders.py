@@ -8,7 +8,6 @@ import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, NoReturn
 from weakref import WeakSet
@@ -107,12 +106,12 @@ class PreparedLoader(ShardedLoader):
         return join_shards(self._source, dtype, predicts, allows_shard)
 
 
-@dataclass(eq=False, repr=False)
 class _SizedIterator:
     """An iterator that supports `len()`, as the iterators of a DataLoader do."""
 
-    _batches: Iterator[Any]
-    _loader: PreparedLoader
+    def __init__(self, batches: Iterator[Any], loader: PreparedLoader) -> None:
+        self._batches = batches
+        self._loader = loader
 
     def __iter__(self) -> Iterator[Any]:
         return self

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from typing import Any
 
 from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.training.plan.job_plan import JobPlan
@@ -14,7 +14,6 @@ NEVER = (1 << 63) - 1
 RUNAWAY_MESSAGE = "generate_data() yields far more than count_data() says: it must return after one epoch"
 
 
-@dataclass(eq=False)
 class SyncPointSchedule:
     """Finds the sync points from the numbers of samples and batches done, so that all ranks agree on them.
 
@@ -28,16 +27,23 @@ class SyncPointSchedule:
         cycles_data: The workers cycle through their data, so that any round may end several epochs.
     """
 
-    epoch_samples: int
-    epochs: int
-    every: int | None
-    ends_by_steps: bool = False
-    sampler: SampledEpochs | None = None
-    cycles_data: bool = False
-    epochs_closed: int = 0
-    _batches_at_last: int = 0
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        epoch_samples: int,
+        epochs: int,
+        every: int | None,
+        ends_by_steps: bool = False,
+        sampler: SampledEpochs | None = None,
+        cycles_data: bool = False,
+    ) -> None:
+        self.epoch_samples = epoch_samples
+        self.epochs = epochs
+        self.every = every
+        self.ends_by_steps = ends_by_steps
+        self.sampler = sampler
+        self.cycles_data = cycles_data
+        self.epochs_closed = 0
+        self._batches_at_last = 0
         if self.ends_by_steps:
             self.epochs = NEVER
 
@@ -116,12 +122,13 @@ class SyncPointSchedule:
         self._batches_at_last = state["batches"]
 
 
-@dataclass(eq=False, kw_only=True)
 class SnapshotSchedule(SyncPointSchedule):
     """A schedule with further sync points for snapshots, which divide each epoch into `snapshots_per_epoch` parts."""
 
-    snapshots_per_epoch: int
-    _samples_at_last: int = 0
+    def __init__(self, *arguments: Any, snapshots_per_epoch: int) -> None:
+        super().__init__(*arguments)
+        self.snapshots_per_epoch = snapshots_per_epoch
+        self._samples_at_last = 0
 
     def _part(self, samples: int) -> int:
         return samples * self.snapshots_per_epoch // self.epoch_samples

@@ -20,7 +20,6 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import closing
-from dataclasses import dataclass
 from functools import lru_cache, partial
 from itertools import chain, islice
 from math import prod
@@ -284,7 +283,6 @@ def _list_tensors(*sides: Tensors) -> list[Tensor]:
     return [tensor for side in sides for tensor in (side if isinstance(side, list) else [side])]
 
 
-@dataclass(eq=False)
 class _WindowsAhead:
     """Keeps the reading thread busy: starts to read the next windows, as far as the shuffle buffer has room.
 
@@ -292,11 +290,10 @@ class _WindowsAhead:
     very next batch, since they would have to be read twice.
     """
 
-    buffer: ShuffleBuffer
-    order: SampleOrder
-    depth: int  # the windows to expect for each stream
-
-    def __post_init__(self) -> None:
+    def __init__(self, buffer: ShuffleBuffer, order: SampleOrder, depth: int) -> None:
+        self.buffer = buffer
+        self.order = order
+        self.depth = depth  # the windows to expect for each stream
         self._expected: set[int] = set()
         self._last_request: object = None
 

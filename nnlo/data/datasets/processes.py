@@ -27,7 +27,6 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from functools import cached_property, partial
 from multiprocessing import popen_fork
 from multiprocessing.connection import Connection, Pipe
@@ -272,20 +271,25 @@ class _Template:
         self._connection.close()
 
 
-@dataclass(eq=False)
 class _LoaderProcess:
     """One loader process, and the thread that waits for its answers.
 
     Once this object is dropped and has no more calls, the process finds its connection closed, and ends.
     """
 
-    template: _Template
-    setup: ProcessSetup
-    timeout: float | None
-    replace_template: Callable[[], _Template | None]
-    has_position: bool
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        template: _Template,
+        setup: ProcessSetup,
+        timeout: float | None,
+        replace_template: Callable[[], _Template | None],
+        has_position: bool,
+    ) -> None:
+        self.template = template
+        self.setup = setup
+        self.timeout = timeout
+        self.replace_template = replace_template
+        self.has_position = has_position
         self._thread = ThreadPoolExecutor(1, "loading")
         self._calling = threading.Lock()
         self.is_closed = False

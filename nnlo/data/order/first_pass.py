@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 import numpy as np
@@ -32,7 +31,6 @@ class PassWatcher(Protocol):
         """The pass has come to its end."""
 
 
-@dataclass
 class CountWatcher:
     """Warns if the pass has so many more or fewer samples than `count_data` said that the epochs are off.
 
@@ -41,12 +39,13 @@ class CountWatcher:
         alternative: Another number of samples with which the counts of all workers would add up, if there is one.
     """
 
-    name: str
-    said: int
-    leftovers: int
-    epochs: int
-    alternative: float | None = None
-    _samples: int = 0
+    def __init__(self, name: str, said: int, leftovers: int, epochs: int, alternative: float | None = None) -> None:
+        self.name = name
+        self.said = said
+        self.leftovers = leftovers
+        self.epochs = epochs
+        self.alternative = alternative
+        self._samples = 0
 
     def observe(self, x: Any, y: Any) -> None:
         self._samples += count_batch(x, y)
@@ -68,19 +67,19 @@ class CountWatcher:
         return error > max(self.leftovers, _SMALL_ERROR * expected) or error * self.epochs >= expected / 2
 
 
-@dataclass(eq=False)
 class EndlessWatcher:
     """Says why a long validation goes on. With a `count_data`, the set-up has not waited for the end of any pass.
 
     It is no warning, since the pass may be finite. With `verbose`, it is said also if the log has only warnings.
     """
 
-    name: str
-    epoch_samples: int
-    verbose: bool
-    _samples = 0
-    _deadline = math.inf
-    _is_watching = True
+    def __init__(self, name: str, epoch_samples: int, verbose: bool) -> None:
+        self.name = name
+        self.epoch_samples = epoch_samples
+        self.verbose = verbose
+        self._samples = 0
+        self._deadline = math.inf
+        self._is_watching = True
 
     def observe(self, x: Any, y: Any) -> None:
         if not self._is_watching:
@@ -125,7 +124,6 @@ def _has_further_classes(y: Any) -> bool:
     return any(len(set(list_classes(None, labels))) > 1 for labels in further)
 
 
-@dataclass(eq=False)
 class ClassWatcher:
     """Warns if a worker's share of the files has only one class, whereas another worker has plenty of others.
 
@@ -134,11 +132,12 @@ class ClassWatcher:
         splitting_advice: How the user turns on split batches.
     """
 
-    name: str
-    first_batches: Sequence[Sequence[int]]
-    splitting_advice: str
-    _classes: set[int] = field(default_factory=set)
-    _is_watching = True
+    def __init__(self, name: str, first_batches: Sequence[Sequence[int]], splitting_advice: str) -> None:
+        self.name = name
+        self.first_batches = first_batches
+        self.splitting_advice = splitting_advice
+        self._classes: set[int] = set()
+        self._is_watching = True
 
     def observe(self, x: Any, y: Any) -> None:
         if self._is_watching and count_batch(x, y):

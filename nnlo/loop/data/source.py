@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import InitVar, dataclass, replace
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Any
 
@@ -91,7 +91,6 @@ class PassSeeds:
         return {"number": self.number, "evaluated": self.evaluated, "generator": generator}
 
 
-@dataclass(eq=False, repr=False)
 class LoaderSource:
     """nnlo's state for one prepared DataLoader, from which it opens this worker's shard of each pass.
 
@@ -115,15 +114,20 @@ class LoaderSource:
         sizes: The sizes of the samples, by which the batches of a training pass are sorted and cut; else None.
     """
 
-    loader: DataLoader[Any]
-    key: str
-    trains: bool | None
-    prefetch_depth: int | None
-    options: ShardingOptions
-    is_like_torchrun: InitVar[bool]
-
-    def __post_init__(self, is_like_torchrun: bool) -> None:
-        loader, options = self.loader, self.options
+    def __init__(
+        self,
+        loader: DataLoader[Any],
+        key: str,
+        trains: bool | None,
+        prefetch_depth: int | None,
+        options: ShardingOptions,
+        is_like_torchrun: bool,
+    ) -> None:
+        self.loader = loader
+        self.key = key
+        self.trains = trains
+        self.prefetch_depth = prefetch_depth
+        self.options = options
         self.awaits_loss = False  # whether a batch has been fetched for training since the last loss
         way = f"state the true batch size (--batch), or {UNPREPARED}" if loader.batch_sampler is None else UNPREPARED
         self.stacks = is_plain(loader) and loader.collate_fn is default_collate

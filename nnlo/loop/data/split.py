@@ -219,7 +219,6 @@ class CollatedShard(SplitShard):
         self._layout.lengths |= states[0].get("layout", {})
 
 
-@dataclass(eq=False)
 class RowsShard(Shard):
     """Reads every global batch whole and keeps this worker's rows, for ready batches and most streams.
 
@@ -232,14 +231,21 @@ class RowsShard(Shard):
 
     is_split = cuts_rows = True
 
-    open_whole: Callable[[], Shard]
-    worker: WorkerRank
-    splitter: Splitter
-    full: int
-    layout: BatchLayout
-    is_first: bool
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        open_whole: Callable[[], Shard],
+        worker: WorkerRank,
+        splitter: Splitter,
+        full: int,
+        layout: BatchLayout,
+        is_first: bool,
+    ) -> None:
+        self.open_whole = open_whole
+        self.worker = worker
+        self.splitter = splitter
+        self.full = full
+        self.layout = layout
+        self.is_first = is_first
         self._whole = self.open_whole()
         self._ahead: deque[Any] = deque()
         self._first_batch: list[float] = []

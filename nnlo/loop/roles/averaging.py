@@ -6,7 +6,6 @@ import math
 import weakref
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
 from functools import reduce
 from itertools import compress
 from typing import Any
@@ -36,7 +35,6 @@ _SHARED_BUCKET_BYTES = 2 << 20
 _MOST_OPEN_SUMS = 8
 
 
-@dataclass(eq=False, repr=False)
 class GradientMean(PeerTraffic):
     """All-reduces `.grad` to its weighted mean, through flat buckets. An inf or nan on one worker reaches all.
 
@@ -50,14 +48,20 @@ class GradientMean(PeerTraffic):
         counts_samples: Whether some worker has given these calls the weight NaN, so that the recorded weights count.
     """
 
-    _rendezvous: StepRendezvous
-    _bucket_group: CollectiveTransport
-    _link: DeviceLink | None  # runs the all-reduces on a GPU; None if the gradients are on the CPU
-    _codec: Reducer | None
-    _bucket_bytes: int  # the size of the buckets that are sent during the backward pass; 0 for no overlap
-
-    def __post_init__(self) -> None:
-        self._transport = transport = self._rendezvous.transport
+    def __init__(
+        self,
+        rendezvous: StepRendezvous,
+        bucket_group: CollectiveTransport,
+        link: DeviceLink | None,
+        codec: Reducer | None,
+        bucket_bytes: int,
+    ) -> None:
+        self._rendezvous = rendezvous
+        self._bucket_group = bucket_group
+        self._link = link  # runs the all-reduces on a GPU; None if the gradients are on the CPU
+        self._codec = codec
+        self._bucket_bytes = bucket_bytes  # of the buckets that are sent during the backward pass; 0 for no overlap
+        self._transport = transport = rendezvous.transport
         self._shared = None if self._link or self._codec or self._bucket_bytes else transport.shared
         if not (self._codec is None or isinstance(self._codec, BucketedCast)):
             self._bucket_bytes = 0

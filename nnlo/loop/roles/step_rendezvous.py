@@ -26,7 +26,7 @@ models of DDP or FSDP2, and calls such as `run.mean` have collectives of their o
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import InitVar, dataclass
+from dataclasses import dataclass
 from enum import IntEnum
 from functools import cached_property
 from typing import TypeVar
@@ -117,7 +117,6 @@ class PostponedEnd:
     record: list[float] | None = None  # the result of `read`, once that has been called
 
 
-@dataclass(eq=False, repr=False)
 class StepRendezvous:
     """Begins each collective call of the script with a `Meeting`, in which the workers compare their calls.
 
@@ -137,14 +136,19 @@ class StepRendezvous:
         exit_code: The code with which this worker's script is exiting, if any.
     """
 
-    transport: CollectiveTransport
-    _engine: LoopEngine
-    watchdog: InitVar[Watchdog]
-    record_size: InitVar[int]
-    _distributed: DistributedModels
-    _norm_names: NormNames
-
-    def __post_init__(self, watchdog: Watchdog, record_size: int) -> None:
+    def __init__(
+        self,
+        transport: CollectiveTransport,
+        engine: LoopEngine,
+        watchdog: Watchdog,
+        record_size: int,
+        distributed: DistributedModels,
+        norm_names: NormNames,
+    ) -> None:
+        self.transport = transport
+        self._engine = engine
+        self._distributed = distributed
+        self._norm_names = norm_names
         self.waiting = self._engine.waiting
         self._deadlock_watch = DeadlockWatch(self.transport, watchdog)
         self._padding = [0.0] * record_size

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
 
 from nnlo.comm import tags
 from nnlo.comm.base import Transport, Waitable
@@ -103,21 +102,27 @@ class Announcer:
             channel.post(data)
 
 
-@dataclass(eq=False, repr=False)
 class Follower:
     """On a worker, receives rank 0's announcements that all have paused, runs the script, and sends its report."""
 
-    _transport: Transport
-    _handover: Handover
-    _state: LoopState
-    _optimizers: OptimizerLink
-    _layout: Layout | None  # of the centre weights, as for `Announcer`
-    _signals: SignalCatcher
-    engine: LoopEngine = field(init=False)  # once it is built
-    heartbeats: HeartbeatSender = field(init=False)  # sent during a long step, or a validation between two steps
+    engine: LoopEngine  # once it is built
+    heartbeats: HeartbeatSender  # sent during a long step, or a validation between two steps
 
-    def __post_init__(self) -> None:
-        transport = self._transport
+    def __init__(
+        self,
+        transport: Transport,
+        handover: Handover,
+        state: LoopState,
+        optimizers: OptimizerLink,
+        layout: Layout | None,
+        signals: SignalCatcher,
+    ) -> None:
+        self._transport = transport
+        self._handover = handover
+        self._state = state
+        self._optimizers = optimizers
+        self._layout = layout  # of the centre weights, as for `Announcer`
+        self._signals = signals
         coordinator = transport.peers[tags.MASTER]
         self._trace = transport.trace
         self._centre: Arena | None = None

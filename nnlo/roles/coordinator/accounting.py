@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
 from operator import add
 from typing import Any, NamedTuple, Protocol
 
@@ -96,7 +95,6 @@ class StepRecorder:
         return self._recorder.step_logs(position, samples, sums)
 
 
-@dataclass(eq=False)
 class UpdateFilter:
     """Rejects updates that hold inf or nan or are too stale, and counts them.
 
@@ -108,13 +106,16 @@ class UpdateFilter:
         failure: The reason to end the job, once there is one.
     """
 
-    recorder: EpochRecorder
-    max_in_a_row: int
-    rate_flag: str
-    rank_in_job: Callable[[int], int]
-    failure: str | None = None
-    _in_a_row: int = 0
-    _non_finite: int = 0
+    def __init__(
+        self, recorder: EpochRecorder, max_in_a_row: int, rate_flag: str, rank_in_job: Callable[[int], int]
+    ) -> None:
+        self.recorder = recorder
+        self.max_in_a_row = max_in_a_row
+        self.rate_flag = rate_flag
+        self.rank_in_job = rank_in_job
+        self.failure: str | None = None
+        self._in_a_row = 0
+        self._non_finite = 0
 
     def admit(self, update: ReceivedUpdate, is_fresh: Callable[[UpdateInfo], bool]) -> bool:
         """Decide whether an update is applied, and record why if it is not."""
