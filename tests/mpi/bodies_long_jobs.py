@@ -68,7 +68,7 @@ def loop(comm, model, optimizer, validate=None, **options):
 
 CALLS = {
     "split": partial(fit, split_batches=True),
-    "server": fit,
+    "server": partial(fit, mode="downpour"),
     "gossip": partial(fit, mode="dsgd", optimizer=None),
     "manager": manage,
     "evaluate": evaluate,

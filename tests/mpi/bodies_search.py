@@ -86,7 +86,11 @@ def body_a_batch_that_the_model_takes_sets_the_training_too(comm):
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("options", ["split", "folds", "server"])
 def body_each_rank_trains_a_trial_as_one_process_does(comm, options):
-    given = {"split": {"split_batches": True}, "folds": {"split_batches": True, "n_fold": 2}, "server": {}}[options]
+    given = {
+        "split": {"split_batches": True},
+        "folds": {"split_batches": True, "n_fold": 2},
+        "server": {"mode": "downpour"},
+    }[options]
     data = (TRAIN,) if options == "folds" else (TRAIN, VAL)
     given |= {"epochs": 2, "batch": 20, "costs": {"rank": lambda model: comm.rank}, **GRID}
     together = nnlo.search(build, {"width": [4, -1, 8]}, *data, block_size=1, comm=comm, **given)
