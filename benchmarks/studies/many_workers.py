@@ -210,7 +210,7 @@ def main() -> None:
     print(f"{accuracies}\n\n{times}")
     if arguments.docs:
         renew(arguments.docs / "reference" / "modes.md", accuracies)
-        renew(arguments.docs / "scaling.md", times)
+        renew(arguments.docs / "benchmarks.md", times)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ PARAMETERS, WORKERS, SECONDS = 25_000_000, 256, 0.2
 
 
 def test_the_docs_have_the_same_costs():
-    page = " ".join((DOCS / "scaling.md").read_text().split())
+    page = " ".join((DOCS / "benchmarks.md").read_text().split())
     fixed, each = re.search(r"([\d.]+) ms, and ([\d.]+) ns for each parameter", page).groups()
     assert (float(fixed) / 1e3, float(each) / 1e9) == pytest.approx((SECONDS_PER_UPDATE, SECONDS_PER_PARAMETER))
 
