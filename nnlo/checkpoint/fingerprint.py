@@ -83,12 +83,28 @@ _FINGERPRINT_LABELS = {
 def fingerprint(
     job: JobPlan, layout: Layout, data: TrainingDataPlan, provenance: Provenance, as_earlier: bool = False
 ) -> dict[str, Any]:
-    """What a checkpoint or a record stores to recognise the job that wrote it; `as_earlier`, to compare them."""
+    """Return what a checkpoint or a record stores to recognise the job that wrote it.
+
+    The keys are part of the file format. Many of them are present only if their feature is in use.
+
+    Args:
+        as_earlier: Whether the result is for a comparison with a stored fingerprint. It then has the digest that the
+            model had in the stored run.
+    """
+    return {
+        **_exchange_fingerprint(job),
+        **_model_fingerprint(layout, as_earlier),
+        **_step_fingerprint(job),
+        **_batch_fingerprint(job, data),
+        **job.seeds.recorded(),
+        **_resume_fingerprint(job, data),
+        "provenance": provenance,
+    }
+
+
+def _exchange_fingerprint(job: JobPlan) -> dict[str, Any]:
+    """The entries on what the ranks send each other, and in which precision they compute it."""
     algorithm = job.algorithm
-    classes = job.config.data_loading.classes or "all"
-    has_own_order = job.config.facts[OWN_ORDER] or job.earlier.has_unseeded_order
-    has_seeded_batches = isinstance(job.data, PyDatasetData) and not job.earlier.has_unseeded_order
-    may_gather_loss = not job.kind.own_loss and (job.divides_batches or job.data.is_full_batch)
     return {
         **_codec_fingerprint(algorithm.codec, "compress"),
         **_codec_fingerprint(getattr(algorithm, "down", None), "compress_down"),
@@ -99,39 +115,81 @@ def fingerprint(
         "feedback": algorithm.codec is not None and algorithm.feedback,
         "exchange": algorithm.pattern.value,
         "graph": algorithm.pattern is Pattern.GOSSIP and job.gossip.is_tied_to_graph and str(job.gossip.graph),
-        "digest": layout.earlier_digest if as_earlier and layout.earlier_digest else layout.digest,
-        **({LOSS_BUFFERS: slots} if (slots := layout.describe_loss_buffers()) else {}),
-        **({"sharded": True} if layout.sharded else {}),
-        **({"split_batches": True} if job.config.ranks.split_batches else {}),
-        **({"loss_gets": job.loss_rule.decision} if may_gather_loss else {}),
-        **({"division": asdict(job.division)} if job.division else {}),
-        **({} if job.earlier.averages_sums or job.kind.is_loop else {COUNTS_SUMS: True}),
-        "mode": type(job.algorithm).__name__.lower(),
-        "optimizer": job.optimizer and job.optimizer.name,
-        **({FUSES_OWN_OPTIMIZER: True} if job.fuses_own_optimizer else {}),
-        **({"drop_last": True} if job.config.data.drop_last else {}),
-        **({"cycle_data": True} if job.config.data.cycle_data else {}),
-        "samples": data.samples,
-        "split": f"data_split: {job.data_split or 'as the mode says'}, classes: {classes}",
-        # A stream that makes its own batches has no setting to agree with, and its first batch may vary.
-        "batch": 1 if job.data.awaits_batch_size and not job.data.is_full_batch else job.data.requested_batch,
-        **({"in_order": True} if job.config.keeps_order and not has_own_order else {}),
-        **({SEEDED_BATCHES: True} if has_seeded_batches else {}),
-        # A full-batch step is a whole epoch, whose micro-batches may get another size.
-        "grain": ANY if job.data.is_full_batch else data.batches_per_assignment,
-        **job.seeds.recorded(),
-        "files": data.files_digest,  # which may differ at the end of an epoch
-        **({FILE_LISTING: job.file_listing} if job.file_listing else {}),
-        **({"left_out": Path(job.left_out_files[0]).name} if job.left_out_files else {}),
-        "order": data.order,  # which a job takes over from its checkpoint
-        **({"generator": job.earlier.generator_state} if job.earlier.generator_state else {}),
-        **({"scale": job.scale.recorded()} if job.scale else {}),
-        **({EPOCH_SHARES: True} if data.locator.share else {}),
-        **({ORDER_SETTINGS: data.order_settings} if data.order_settings else {}),
-        SCHEDULER_INTERVALS: list(map(list, job.scheduler_intervals)),
-        **job.kind.describe_for_resume(job.topology.workers),
-        "provenance": provenance,
     }
+
+
+def _model_fingerprint(layout: Layout, as_earlier: bool) -> dict[str, Any]:
+    """The entries on the tensors of the model and of its loss modules."""
+    digest = layout.earlier_digest if as_earlier and layout.earlier_digest else layout.digest
+    entries: dict[str, Any] = {"digest": digest}
+    if slots := layout.describe_loss_buffers():
+        entries[LOSS_BUFFERS] = slots
+    if layout.sharded:
+        entries["sharded"] = True
+    return entries
+
+
+def _step_fingerprint(job: JobPlan) -> dict[str, Any]:
+    """The entries on how a batch is divided and scored, and on the mode and the optimizer that take the step."""
+    entries: dict[str, Any] = {}
+    if job.config.ranks.split_batches:
+        entries["split_batches"] = True
+    may_gather_loss = not job.kind.own_loss and (job.divides_batches or job.data.is_full_batch)
+    if may_gather_loss:
+        entries["loss_gets"] = job.loss_rule.decision
+    if job.division:
+        entries["division"] = asdict(job.division)
+    if not (job.earlier.averages_sums or job.kind.is_loop):
+        entries[COUNTS_SUMS] = True
+    entries["mode"] = type(job.algorithm).__name__.lower()
+    entries["optimizer"] = job.optimizer and job.optimizer.name
+    if job.fuses_own_optimizer:
+        entries[FUSES_OWN_OPTIMIZER] = True
+    return entries
+
+
+def _batch_fingerprint(job: JobPlan, data: TrainingDataPlan) -> dict[str, Any]:
+    """The entries on how the training samples form batches."""
+    entries: dict[str, Any] = {}
+    if job.config.data.drop_last:
+        entries["drop_last"] = True
+    if job.config.data.cycle_data:
+        entries["cycle_data"] = True
+    entries["samples"] = data.samples
+    classes = job.config.data_loading.classes or "all"
+    entries["split"] = f"data_split: {job.data_split or 'as the mode says'}, classes: {classes}"
+    # A stream that makes its own batches has no setting to agree with, and its first batch may vary.
+    makes_own_batches = job.data.awaits_batch_size and not job.data.is_full_batch
+    entries["batch"] = 1 if makes_own_batches else job.data.requested_batch
+    has_own_order = job.config.facts[OWN_ORDER] or job.earlier.has_unseeded_order
+    if job.config.keeps_order and not has_own_order:
+        entries["in_order"] = True
+    if isinstance(job.data, PyDatasetData) and not job.earlier.has_unseeded_order:
+        entries[SEEDED_BATCHES] = True
+    # A full-batch step is a whole epoch, whose micro-batches may get another size.
+    entries["grain"] = ANY if job.data.is_full_batch else data.batches_per_assignment
+    return entries
+
+
+def _resume_fingerprint(job: JobPlan, data: TrainingDataPlan) -> dict[str, Any]:
+    """The entries that a resumed job takes over, or compares by rules of their own: files, order and schedule."""
+    entries: dict[str, Any] = {"files": data.files_digest}  # which may differ at the end of an epoch
+    if job.file_listing:
+        entries[FILE_LISTING] = job.file_listing
+    if job.left_out_files:
+        entries["left_out"] = Path(job.left_out_files[0]).name
+    entries["order"] = data.order
+    if job.earlier.generator_state:
+        entries["generator"] = job.earlier.generator_state
+    if job.scale:
+        entries["scale"] = job.scale.recorded()
+    if data.locator.share:
+        entries[EPOCH_SHARES] = True
+    if data.order_settings:
+        entries[ORDER_SETTINGS] = data.order_settings
+    entries[SCHEDULER_INTERVALS] = list(map(list, job.scheduler_intervals))
+    entries.update(job.kind.describe_for_resume(job.topology.workers))
+    return entries
 
 
 def _mode_fingerprint(algorithm: Algorithm) -> dict[str, Any]:

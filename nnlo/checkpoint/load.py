@@ -113,10 +113,17 @@ def load_checkpoint(
     state: RunState,
     callbacks: Sequence[Callback],
 ) -> RestoredCheckpoint | None:
-    """On rank 0, read the checkpoint `source`, or the last one in that folder; None if `--restore auto` finds none.
+    """Read the checkpoint to resume from, and check that this job may go on from it. Only rank 0 calls this.
 
-    `overwrite` allows replacing the files of another run. With `state.keeps_result`, `state` gets a finished
-    training's history, and the model its weights.
+    Args:
+        source: A checkpoint, or a folder whose last checkpoint is read.
+        context: Rank 0's model and data.
+        overwrite: Whether the user allows the job to replace the output files of another run.
+        state: Gets the saved warnings. With `state.keeps_result`, it also gets the history of a finished training,
+            and the model gets the final weights.
+
+    Returns:
+        The checkpoint; None if `--restore auto` finds none.
 
     Raises:
         DataError: If there is no checkpoint that can be read.
@@ -138,40 +145,17 @@ def load_checkpoint(
         restored = RestoredCheckpoint(saved, job.counts_updates or job.counts_batches)
         missing = restored.fit_to_loss(context.module, context.layout)
     state.warnings.prepend(restored.read_warnings())
+
     if reason := restored.finished_reason(job):
-        if not job.config.is_trial:  # whose finished training is run again
-            for difference in chain(differences, _list_other_settings(restored, job, context, callbacks)):
-                refuse_finished(f"--restore {source}", difference)
-        lacks_best = job.config.training.restore_best_weights and not find_saved_best(restored.record.callbacks)
-        if lacks_best and not job.config.is_trial:
-            LOG.warning("--restore-best-weights has no effect, since the finished run has not kept its best weights")
-        is_own = job.config.checkpoints.checkpoint == source
-        lacks_files = files is not None and is_own and _has_missing_results(restored)
-        extras = _list_extra_files(files) if files else []
-        if lacks_files or extras or state.keeps_result:
-            state.history = load_result(restored, context.module, context.layout)
-            keep_finished_state(job, restored)
-        if state.to_test and (changes := restored.master.attributes):
-            _restore_attributes(AttributeWatcher(job, context), changes)
-            state.to_test.is_set_by_callbacks = True
-        writes_weights = lacks_files or job.kind.has_shards  # a loop writes a sharded model whenever it ends
-        if files and not overwrite and (writes_weights or (extras and _has_other_results(files, restored))):
-            _check_own_files(files, restored)
-        if files and state.history and lacks_files:
-            _write_missing_results(state.history, job, context, files)
-            reason = f"{reason}; its results, which were missing, are now in {files.folder}"
-        elif files and state.history and extras:
-            if not overwrite and restored.history.get("trial") != files.trial_name:
-                check_writable(files.folder, extras, False, f"--output {files.folder}", "give another --trial-name")
-            if exports := prepare_exports(files, job, context):
-                files.mark_written(*exports.write(context.module))
-            if files.report in extras:
-                files.write_report(state.history)
-            reason = f"{reason}; wrote {', '.join(map(str, files.written))}"
-        if is_own:
+        if not job.config.is_trial:  # a search runs a finished training again
+            _check_finished_run(source, differences, restored, job, context, callbacks)
+        is_own_folder = job.config.checkpoints.checkpoint == source
+        written = _restore_finished_run(restored, job, context, files, overwrite, state, is_own_folder)
+        if is_own_folder:
             state.guard.report(state=restored.record.outcome, checkpoint=saved.folder.name, exit_code=0)
-        job.kind.end_finished_run(f"{saved.folder}: {reason}")
+        job.kind.end_finished_run(f"{saved.folder}: {reason}{written}")
         return restored
+
     # Without a listing, the difference may be only that of --cache-data, or of an order that nobody can give again.
     has_listings = FILE_LISTING in saved.fingerprint and FILE_LISTING in own
     if OTHER_FILES in differences and has_listings and restored.has_open_epoch:
@@ -186,6 +170,65 @@ def load_checkpoint(
     if files and not overwrite:
         _check_own_files(files, restored)
     return restored
+
+
+def _check_finished_run(
+    source: Path,
+    differences: Sequence[str],
+    restored: RestoredCheckpoint,
+    job: JobPlan,
+    context: RankContext,
+    callbacks: Sequence[Callback],
+) -> None:
+    """Raise OptionsError if this job's data or settings would have given the finished run another result.
+
+    `differences` are the result of `check_fingerprint`. Also warn if the job asks for best weights that were not kept.
+    """
+    for difference in chain(differences, _list_other_settings(restored, job, context, callbacks)):
+        refuse_finished(f"--restore {source}", difference)
+    if job.config.training.restore_best_weights and not find_saved_best(restored.record.callbacks):
+        LOG.warning("--restore-best-weights has no effect, since the finished run has not kept its best weights")
+
+
+def _restore_finished_run(
+    restored: RestoredCheckpoint,
+    job: JobPlan,
+    context: RankContext,
+    files: OutputFiles | None,
+    overwrite: bool,
+    state: RunState,
+    is_own_folder: bool,
+) -> str:
+    """Load the result of a finished run if the job needs it, and write the output files that are missing.
+
+    Args:
+        is_own_folder: Whether the job saves its checkpoints to the folder that it resumes from.
+
+    Returns:
+        The end of the message on the finished run, which says what was written; empty if nothing was to be written.
+    """
+    lacks_results = files is not None and is_own_folder and _has_missing_results(restored)
+    extras = _list_extra_files(files) if files else []
+    if lacks_results or extras or state.keeps_result:
+        state.history = load_result(restored, context.module, context.layout)
+        keep_finished_state(job, restored)
+    _restore_attributes_for_test(restored, job, context, state)
+    if files is None:
+        return ""
+
+    writes_weights = lacks_results or job.kind.has_shards  # a loop writes a sharded model whenever it ends
+    if not overwrite and (writes_weights or (extras and _has_other_results(files, restored))):
+        _check_own_files(files, restored)
+    if not state.history:
+        return ""
+    if lacks_results:
+        _write_missing_results(state.history, job, context, files)
+        return f"; its results, which were missing, are now in {files.folder}"
+    if extras:
+        may_replace = overwrite or restored.history.get("trial") == files.trial_name
+        _write_extra_files(extras, state.history, job, context, files, may_replace)
+        return f"; wrote {', '.join(map(str, files.written))}"
+    return ""
 
 
 def _check_own_files(files: OutputFiles, restored: RestoredCheckpoint) -> None:
@@ -221,13 +264,22 @@ def _list_other_settings(
         yield describe_changes(changes)
 
 
-def _restore_attributes(watcher: AttributeWatcher, changes: dict[str, str]) -> None:
-    """Set what the callbacks of a finished training have set. No hook runs, so objects that hooks create are absent."""
+def _restore_attributes_for_test(
+    restored: RestoredCheckpoint, job: JobPlan, context: RankContext, state: RunState
+) -> None:
+    """For `--test-data`, set the attributes that the callbacks of the finished training have set.
+
+    No hook of a callback runs, so an attribute cannot be set on an object that such a hook creates.
+    """
+    if not (state.to_test and (changes := restored.master.attributes)):
+        return
+    watcher = AttributeWatcher(job, context)
     for path, text in changes.items():
         try:
             watcher.restore({path: text})
         except TrainingError:
             LOG.warning("--test-data: cannot restore '%s', which a callback has set: create it before training", path)
+    state.to_test.is_set_by_callbacks = True
 
 
 def _has_missing_results(restored: RestoredCheckpoint) -> bool:
@@ -247,6 +299,18 @@ def _write_missing_results(history: History, job: JobPlan, context: RankContext,
     writer = ResultWriter(files, job, context, context.module, prepare_exports(files, job, context))
     if error := merge_write_errors([writer.write_weights(), *writer.write_other_files(history, [], failed=False)]):
         raise error
+
+
+def _write_extra_files(
+    extras: list[Path], history: History, job: JobPlan, context: RankContext, files: OutputFiles, may_replace: bool
+) -> None:
+    """Write the exports and the report in `extras`. Raises OptionsError if one exists, unless the job `may_replace`."""
+    if not may_replace:
+        check_writable(files.folder, extras, False, f"--output {files.folder}", "give another --trial-name")
+    if exports := prepare_exports(files, job, context):
+        files.mark_written(*exports.write(context.module))
+    if files.report in extras:
+        files.write_report(history)
 
 
 def needs_load_hooks(context: RankContext) -> bool:
