@@ -419,50 +419,86 @@ class Progress:
     def end_epoch(
         self, call: str, finishes: bool = False, is_resumable: bool = True, iterator: LoaderIterator | None = None
     ) -> None:
-        """End the epoch on all workers, and report its logs to rank 0. With END_PHASE, wait until all loops end."""
+        """End the epoch on all workers, and report its logs to rank 0. This is a collective call.
+
+        Args:
+            call: END_EPOCH, END_PHASE or FINISH. With END_PHASE, this returns only when all workers' loops have ended.
+            finishes: Whether the training is complete once all workers have ended the phase.
+            is_resumable: Whether the script could resume from a checkpoint that is saved now.
+            iterator: The iterator of the script's current batch, if it has one.
+        """
         state = self.state
         state.count_step()
         self.rendezvous.rest()
         if self._handover.stage is Stage.DONE:
             return
-        value = self.comparison.describe(self.rendezvous.is_lockstep and self.driver.worker.world_size > 1)
-        value["is_used"] = state.is_within_epoch or bool(state.logs)
-        value["is_exiting"] = self.is_exiting
-        value["unseen_outcome"] = self.unseen_outcome
-        value["draws"] = self._offer_draws()
-        answers = self.rendezvous.meet(call, value, call == END_PHASE and self.policy.counts_steps, iterator)
+        own = self._describe_epoch()
+        answers = self.rendezvous.meet(call, own, call == END_PHASE and self.policy.counts_steps, iterator)
         if not answers:
             return
-        state.objects.distributed.reshard()
-        state.iterators.follow_draws(answers[0].value["draws"])
-        state.iterators.unjoined = None
         calls = [answer.call for answer in answers]
-        are_alike = calls.count(call) == len(calls)
+        descriptions = [answer.value for answer in answers]
+
+        state.objects.distributed.reshard()
+        state.iterators.follow_draws(descriptions[0]["draws"])
+        state.iterators.unjoined = None
         if FINISH in calls and call != FINISH:
             self.warnings.warn(f"worker {calls.index(FINISH)} has left its loop, so training ends", everywhere=True)
         exit_code = max((answer.exit_code for answer in answers), key=abs)
-        is_exit = any(answer.value["is_exiting"] for answer in answers)
-        if is_exit and self.state.has_checkpoints:
-            is_resumable = self._save_at_exit([answer.value for answer in answers], exit_code)
-            if not self._handover.is_training:  # a callback has stopped it at that checkpoint
+        is_exit = any(description["is_exiting"] for description in descriptions)
+        if is_exit and state.has_checkpoints:
+            is_resumable = self._save_at_exit(descriptions, exit_code)
+            if not self._handover.is_training:  # a callback has stopped the training at that checkpoint
                 return
+
+        report = self._close_epoch(call, calls, descriptions, finishes, is_exit)
+        report.is_resumable = is_resumable
+        report.exit_code = exit_code
+        self.rendezvous.leave(report)
+        if call == END_PHASE and set(calls) != {END_PHASE}:  # other workers have further epochs
+            self.end_epoch(call, finishes, is_resumable)
+
+    def _describe_epoch(self) -> Tree:
+        """Return what this worker tells the other workers at the end of an epoch."""
+        description = self.comparison.describe(self.rendezvous.is_lockstep and self.driver.worker.world_size > 1)
+        description["is_used"] = self.state.is_within_epoch or bool(self.state.logs)
+        description["is_exiting"] = self.is_exiting
+        description["unseen_outcome"] = self.unseen_outcome
+        description["draws"] = self._offer_draws()
+        return description
+
+    def _close_epoch(
+        self, call: str, calls: list[str], descriptions: list[Tree], finishes: bool, is_exit: bool
+    ) -> Report:
+        """Compare the workers, begin the next epoch, and return the report for rank 0 on the epoch that has ended.
+
+        Args:
+            call: This worker's call of `end_epoch`, which has got `finishes`.
+            calls: The calls of all workers.
+            descriptions: Each worker's result of `_describe_epoch`.
+            is_exit: Whether an exit has interrupted the loop of any worker.
+        """
+        state = self.state
+        are_alike = set(calls) == {call}
         if are_alike and call != FINISH:
-            self.comparison.check_weights([answer.value for answer in answers])
-        self.comparison.end_epoch([answer.value for answer in answers])
+            self.comparison.check_weights(descriptions)
+        self.comparison.end_epoch(descriptions)
+
         is_complete = are_alike and call == END_PHASE and finishes
-        logs = state.logs.read() if any(answer.value["is_used"] for answer in answers) else None
-        is_remainder = self._latest_policy.counts_steps and calls.count(END_EPOCH) < len(calls)
-        is_remainder |= is_exit  # which may come before the validation
+        is_used = any(description["is_used"] for description in descriptions)
+        logs = state.logs.read() if is_used else None
+        is_remainder = self._latest_policy.counts_steps and set(calls) != {END_EPOCH}
         outdated = state.scores.end_epoch(state.logs, self.place)
         state.epoch += logs is not None
         self._begin_epoch()
-        stops = is_complete or FINISH in calls
-        report = Report(is_resumable, logs, stops, is_complete, is_remainder, exit_code=exit_code)
-        report.outdated_scores = [] if is_exit or FINISH in calls else outdated  # a last validation may be left out
-        report.unseen_outcome = max(answer.value["unseen_outcome"] for answer in answers)
-        self.rendezvous.leave(report)
-        if call == END_PHASE and not are_alike:
-            self.end_epoch(call, finishes, is_resumable)
+        return Report(
+            logs=logs,
+            stops=is_complete or FINISH in calls,
+            is_complete=is_complete,
+            is_remainder=is_remainder or is_exit,  # an exit may come before the validation
+            unseen_outcome=max(description["unseen_outcome"] for description in descriptions),
+            outdated_scores=[] if is_exit or FINISH in calls else outdated,  # a last validation may be left out
+        )
 
     def _save_at_exit(self, descriptions: list[Tree], exit_code: int) -> bool:
         """Save the open epoch, if all workers have left it at the same place, with equal and finite weights.

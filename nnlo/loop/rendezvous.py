@@ -127,32 +127,40 @@ class Rendezvous:
             if self.driver.handover.stage is Stage.DONE and call in (TRAIN, PAUSE, END_PASS, *_ENDINGS):
                 return []
             answers = self._exchange(self._describe(call, value, is_resumable, iterator))
-            if self.exit_code and call in (START, FINISH):
-                self.may_exit_alone = not all(answer.exit_code for answer in answers)
             calls = {answer.call for answer in answers}
-            may_drift = self.step is not None and not self.is_lockstep
-            if FOLLOW in calls:
-                first = {FOLLOW}
-            elif first := calls & {TRAIN, PAUSE}:
-                if self.is_lockstep:
-                    _check_calls([answer for answer in answers if answer.call not in (END_PASS, *_ENDINGS)])
-                self.leave(Report(all(answer.is_resumable for answer in answers)))
-            elif END_PASS in calls:
-                first = {END_PASS}
-            elif may_drift and answers[0].call == END_EPOCH and calls - _ENDINGS:
-                # The first worker's end of an epoch must wait, because others are in a later collective.
+            # A worker whose call is not served in this round makes it again in the next round.
+            if first := self._let_go_first(calls, answers):
+                if call in first:
+                    return answers
+            elif self._is_end_of_epoch_postponed(calls, answers):
                 if call == END_EPOCH:
                     return []
-                continue
-            elif len(calls) > 1 and calls - {EXIT, *_ENDINGS} and any(answer.exit_code for answer in answers):
+            elif exit_code := _find_early_exit(calls, answers):
                 if not self.exit_code and call not in (EXIT, *_ENDINGS):  # which the exiting worker will never make
-                    sys.exit(next(answer.exit_code for answer in answers if answer.exit_code))
-                continue
+                    sys.exit(exit_code)
             else:
                 _check_calls([] if calls <= _ENDINGS else answers)
-                first = calls
-            if call in first:
-                return answers
+                if call in calls:
+                    return answers
+
+    def _let_go_first(self, calls: set[str], answers: list[Answer]) -> set[str]:
+        """Return the `calls` that return while the other workers wait on; empty if no call has such precedence.
+
+        If these calls go on with the training, all workers leave the sync point here.
+        """
+        if FOLLOW in calls:
+            return {FOLLOW}
+        if leaving := calls & {TRAIN, PAUSE}:
+            if self.is_lockstep:
+                _check_calls([answer for answer in answers if answer.call not in (END_PASS, *_ENDINGS)])
+            self.leave(Report(all(answer.is_resumable for answer in answers)))
+            return leaving
+        return calls & {END_PASS}
+
+    def _is_end_of_epoch_postponed(self, calls: set[str], answers: list[Answer]) -> bool:
+        """Whether the first worker wants to end an epoch of `Run.steps`, while others are in a later collective."""
+        may_drift = self.step is not None and not self.is_lockstep
+        return may_drift and answers[0].call == END_EPOCH and not calls <= _ENDINGS
 
     def exchange(self, call: str, value: Tree = None, iterator: LoaderIterator | None = None) -> list[Answer]:
         """All-gather `value` from all workers. Outside `allreduce`, this waits until all have paused their training.
@@ -233,6 +241,8 @@ class Rendezvous:
             self._compare_reading(answers)
         if own.call != FORWARD:  # which may have only this worker's answer
             self.late_logs = merge_logs(answer.logs for answer in answers)
+        if self.exit_code and own.call in (START, FINISH):
+            self.may_exit_alone = not all(answer.exit_code for answer in answers)
         return answers
 
     def _compare_reading(self, answers: list[Answer]) -> None:
@@ -243,6 +253,13 @@ class Rendezvous:
 def name_loader(iterator: LoaderIterator | None) -> int:
     """Return an id for the iterator's loader that is the same on all workers; 0 for None."""
     return 0 if iterator is None else 1 + zlib.crc32(iterator.source.key.encode())
+
+
+def _find_early_exit(calls: set[str], answers: list[Answer]) -> int:
+    """Return the code with which a script is exiting while the workers' `calls` do not fit together; else 0."""
+    if len(calls) == 1 or calls <= {EXIT, *_ENDINGS}:
+        return 0
+    return next((answer.exit_code for answer in answers if answer.exit_code), 0)
 
 
 def _check_calls(answers: list[Answer]) -> None:

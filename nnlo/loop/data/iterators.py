@@ -367,6 +367,24 @@ class Iterators:
                 "run.backward(): batch= is not from a prepared loader: give the object that the loader has yielded, or "
                 "one of its tensors before any conversion"
             )
+        new = self._find_new_batches(named)
+        ended = self._list_ended(new)
+        self._remember_loss(new, ended)
+
+        sizes = [named.samples, *self._sizes] if named else self._sizes
+        if not sizes and self.drawn.fetched:
+            sizes = [self.drawn.find_current(0).samples]
+        if not sizes:
+            return self._guess_batches(new, ended, samples)
+        weight = sizes[0] if samples is None or not any(sizes) else samples
+        return LossBatches(new, ended, sizes[0] or max(sizes), weight)
+
+    def _find_new_batches(self, named: FetchedBatch | None) -> dict[LoaderIterator, FetchedBatch]:
+        """Return `LossBatches.new`. `named` is the batch that the script has given `Run.backward`, if any.
+
+        Raises:
+            OptionsError: If several batches of a loader are waiting, and nothing tells which of them the loss is for.
+        """
         new = {}
         for iterator in self.list_advanced():
             if iterator.may_be_ahead and named:  # loaders that are zipped are equally far ahead
@@ -376,24 +394,28 @@ class Iterators:
                 raise OptionsError(f"{fault}; for groups of batches, write run.backward(loss, batch=batch)")
             iterator.queue.is_advanced = True
             new[iterator] = iterator.current
-        if named:
-            new = self._put_first(named, new)
-        if new or not any(iterator.is_open or iterator is self.draining for iterator in self.of_last_loss):
-            self.of_last_loss = list(new)
-            self._sizes = [entry.samples for entry in new.values()]
+        return self._put_first(named, new) if named else new
+
+    def _list_ended(self, new: dict[LoaderIterator, FetchedBatch]) -> list[LoaderIterator]:
+        """Return `LossBatches.ended`. If there are `new` batches, only iterators read after the first batch count."""
         advanced = list(self._advanced)
         if first := next(iter(new), None):
             advanced = advanced[advanced.index(first) + 1 :] if first in advanced else []
-        ended = [iterator for iterator in advanced if not (iterator.is_active or iterator.is_trained)]
+        return [iterator for iterator in advanced if not (iterator.is_active or iterator.is_trained)]
+
+    def _remember_loss(self, new: dict[LoaderIterator, FetchedBatch], ended: list[LoaderIterator]) -> None:
+        """Record the iterators and batch sizes of a loss. A further loss for the same batches keeps the last record."""
+        if new or not any(iterator.is_open or iterator is self.draining for iterator in self.of_last_loss):
+            self.of_last_loss = list(new)
+            self._sizes = [entry.samples for entry in new.values()]
         for left in ended:
-            if left.queue.fetched == 1 and (self._sizes or left.source.trains):
+            if left.queue.fetched == 1 and (self._sizes or left.source.trains):  # as by `next(iter(loader))`
                 self._sizes.append(left.queue.samples)
-        sizes = [named.samples, *self._sizes] if named else self._sizes
-        if not sizes and self.drawn.fetched:
-            sizes = [self.drawn.find_current(0).samples]
-        if sizes:
-            weight = sizes[0] if samples is None or not any(sizes) else samples
-            return LossBatches(new, ended, sizes[0] or max(sizes), weight)
+
+    def _guess_batches(
+        self, new: dict[LoaderIterator, FetchedBatch], ended: list[LoaderIterator], samples: float | None
+    ) -> LossBatches:
+        """Return the result of `select` for a loss that follows no fetch: its batch is reused, or unknown to nnlo."""
         size = weight = 1
         if repeated := self.repeated:
             repeated.state = IteratorState.REPEATED

@@ -358,38 +358,80 @@ class LoaderSource:
         prefetcher, which shares the global generators with the training.
         """
         worker = WorkerRank(info.id, info.num_workers)
-        splitter = self.splitter
-        if splitter and self.sharding.has_own_batches:
-            refuse(OWN_SHARDS, fault="the training data shard themselves")
-        if splitter and splitter.schedule.is_automatic and not may_seed:  # a thread fetches in no certain round
-            splitter = splitter.with_shares((1,) * worker.world_size)
+        splitter = self._choose_splitter(worker, may_seed)
         if self.options.collates_whole and self.trains and not worker.rank:
             self._warn_of_collation(worker, may_seed)
         evaluations, noise = seeds.evaluated or (0, 0)
-        seed = seeds.seed if self.key == FIRST else mix_seed(seeds.seed, *self.key.encode())
-        seed = mix_seed(seed, evaluations) if evaluations else seed
+        seed = self._derive_seed(seeds.seed, evaluations)
         numpy_dtype = dtype if self.key == FIRST else None
-        alone = info._replace(id=0, num_workers=1)
+
         open_shard: Callable[[WorkerInfo], Shard]
         if self.is_stream:
             loader = copy_loader(self.loader, numpy_dtype)
             open_shard = partial(StreamShard, loader, self.sharding, seeds=(seed, seeds.number), may_seed=may_seed)
         else:
             order = self._draw_order(seeds, seed, noise)
-            isolates = may_seed and bool(self.key == FIRST or (splitter and self.trains)) and is_plain(self.loader)
-            collates_whole = bool(splitter and self._collates_whole)
-            isolates |= collates_whole and may_seed and not self.loader.num_workers  # processes get seeds anyway
-            read = partial(self._open_reader, numpy_dtype, isolates, collates_whole, self._choose_reading(may_seed))
+            read = self._prepare_reader(splitter, numpy_dtype, may_seed)
             if splitter and all(isinstance(keys, list | np.ndarray) for keys in order.batches[:1]):
-                if splitter.fixed_size and self.trains:
-                    full = self.batch_size or max(map(count_keys, order.batches), default=0)
-                    splitter.warn_of_uneven_parts(full, worker)
-                if collates_whole:
-                    return CollatedShard(order, read(alone), worker, splitter, self.batch_size, layout=self._layout)
-                return SplitShard(order, read(info), worker, splitter, self.batch_size)
+                return self._open_slices_of_keys(order, read, splitter, info)
             open_shard = partial(self._open_map_shard, order, read, seed)
         if splitter is None:
             return open_shard(info)
+        return self._open_slices_of_batches(open_shard, splitter, info, seed, seeds, may_seed)
+
+    def _choose_splitter(self, worker: WorkerRank, may_seed: bool) -> Splitter | None:
+        """Return the `splitter` for a new pass. Raises OptionsError if the data shard themselves as well."""
+        splitter = self.splitter
+        if splitter is None:
+            return None
+        if self.sharding.has_own_batches:
+            refuse(OWN_SHARDS, fault="the training data shard themselves")
+        if splitter.schedule.is_automatic and not may_seed:  # a thread fetches in no certain round
+            return splitter.with_shares((1,) * worker.world_size)
+        return splitter
+
+    def _derive_seed(self, run_seed: int, evaluations: int) -> int:
+        """Return the seed of this loader, for a pass that follows so many whole `evaluations` with the same number."""
+        seed = run_seed if self.key == FIRST else mix_seed(run_seed, *self.key.encode())
+        return mix_seed(seed, evaluations) if evaluations else seed
+
+    def _prepare_reader(
+        self, splitter: Splitter | None, dtype: torch.dtype | None, may_seed: bool
+    ) -> Callable[[WorkerInfo], BatchReader]:
+        """Return the function that opens the `BatchReader` for a pass over a dataset with keys."""
+        isolates = may_seed and bool(self.key == FIRST or (splitter and self.trains)) and is_plain(self.loader)
+        collates_whole = bool(splitter and self._collates_whole)
+        isolates |= collates_whole and may_seed and not self.loader.num_workers  # processes get seeds anyway
+        return partial(self._open_reader, dtype, isolates, collates_whole, self._choose_reading(may_seed))
+
+    def _open_slices_of_keys(
+        self, order: PassOrder, read: Callable[[WorkerInfo], BatchReader], splitter: Splitter, info: WorkerInfo
+    ) -> Shard:
+        """Open this worker's slices of batches whose keys are known, so that they can be cut before they are read."""
+        worker = WorkerRank(info.id, info.num_workers)
+        if splitter.fixed_size and self.trains:
+            full = self.batch_size or max(map(count_keys, order.batches), default=0)
+            splitter.warn_of_uneven_parts(full, worker)
+        if self._collates_whole:
+            alone = info._replace(id=0, num_workers=1)
+            return CollatedShard(order, read(alone), worker, splitter, self.batch_size, layout=self._layout)
+        return SplitShard(order, read(info), worker, splitter, self.batch_size)
+
+    def _open_slices_of_batches(
+        self,
+        open_shard: Callable[[WorkerInfo], Shard],
+        splitter: Splitter,
+        info: WorkerInfo,
+        seed: int,
+        seeds: PassSeeds,
+        may_seed: bool,
+    ) -> Shard:
+        """Open this worker's slices of batches that every worker has to read whole, such as the batches of a stream.
+
+        `open_shard` opens the whole batches, and `seed` is the result of `_derive_seed`.
+        """
+        worker = WorkerRank(info.id, info.num_workers)
+        alone = info._replace(id=0, num_workers=1)
         full = self.batch_size or splitter.ready_size or refuse(UNKNOWN_SIZE)
         splitter.warn_of_uneven_parts(full, worker)
         arguments = worker, splitter, full, self._layout, not self.passes

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import cached_property, partial
 from typing import Any
@@ -47,6 +47,12 @@ def _void(loss: Tensor) -> Tensor:
     """A mean over nothing is NaN, but other workers may need its backward pass, and the optimizer a gradient."""
     stop_nan(loss)
     return loss.nan_to_num() * 0.0
+
+
+def _add_factor(keywords: dict[str, Any], loss: Tensor, factor: float) -> dict[str, Any]:
+    """Return the keywords with which `loss.backward` gives `factor` times the gradients that `keywords` give."""
+    gradient = keywords.get("gradient")
+    return keywords | {"gradient": torch.full_like(loss, factor) if gradient is None else factor * gradient}
 
 
 class AveragedStepping(Stepping):
@@ -236,53 +242,86 @@ class AveragedStepping(Stepping):
     ) -> None:
         """Run the backward pass, and all-reduce the gradients to their weighted mean unless within `no_sync`.
 
-        Gradients that are added up before the all-reduce, over batches or over workers, have to be weighted first.
+        Args:
+            keywords: The script's keywords for `differentiate`, which runs the backward pass of `loss`.
+            held_gradients: Whether FSDP already held gradients of earlier backward passes before this call.
         """
         ask = self._driver.ask
-        objects = self.state.objects
-        if objects.distributed.roots and not loss.requires_grad:
+        has_ddp_or_fsdp = bool(self.state.objects.distributed.roots)
+        if has_ddp_or_fsdp and not loss.requires_grad:
             refuse(CONSTANT_LOSS)
-        needs_all = self.state.has_gathered or bool(objects.distributed.roots)  # the backward pass itself communicates
+        needs_all = self.state.has_gathered or has_ddp_or_fsdp  # the backward pass itself communicates
         weight = share = batches.weight if batches.divisor is None else max(batches.divisor, LEAST_PART_WEIGHT)
-        untouched = []
-        factor = None
-        is_accumulated = not self.syncs or self.state.gradients is Gradients.LOCAL
-        is_usual = not (is_accumulated or objects.distributed.roots or batches.is_summed or self._has_own_weight)
-        if needs_all and is_usual and mean.parameters:
-            factor = mean.foresee(weight)
-        if factor is None and (is_accumulated or needs_all):
-            factor = ask(partial(mean.weigh, weight))
-            if factor is None and not held_gradients:  # a gradient of zero would still move weights by their momentum
-                untouched = [parameter for parameter in objects.list_optimized() if parameter.grad is None]
-            factor = factor or 0.0
-        if batches.is_summed:
-            factor = self._driver.worker.world_size if weight else 0.0
+        factor, untouched = self._find_loss_factor(mean, batches, weight, needs_all, held_gradients)
         if factor is not None:
-            gradient = keywords.get("gradient")
-            keywords = keywords | {"gradient": torch.full_like(loss, factor) if gradient is None else factor * gradient}
-            share = 1.0
-        # DDP and FSDP use torch's group in an order of their own.
-        shares_group = objects.distributed.roots and self._driver.allreduce and self._driver.allreduce.torch_group
-        overlaps = mean.overlaps and self.syncs and not shares_group
+            keywords = _add_factor(keywords, loss, factor)
+            share = 1.0  # the all-reduce must not weight the gradient a second time
+
+        overlaps = self._may_overlap(mean)
         if overlaps:
-            ask(partial(mean.begin, share, weight, loss if (weight or needs_all) and not untouched else None))
+            has_gradient = (weight or needs_all) and not untouched
+            ask(partial(mean.begin, share, weight, loss if has_gradient else None))
         with mean.during_backward() if overlaps else nullcontext():
             if needs_all:
-                if not weight and not loss.isfinite().all():
-                    stop_nan(loss)
-                self._differentiate_together(differentiate, batches.weight if math.isnan(weight) else weight, keywords)
+                self._differentiate_together(loss, batches, weight, keywords, differentiate)
             elif weight:
                 self.call_backward(differentiate, **keywords)
         for parameter in untouched:
             parameter.grad = None
+
         if self.syncs and mean.parameters:
             with self._driver.trace.span("collective"):
                 ask(mean.finish if overlaps else partial(mean.average, share, weight))
 
-    def _differentiate_together(self, differentiate: Differentiate, weight: float, keywords: dict[str, Any]) -> None:
+    def _find_loss_factor(
+        self, mean: GradientMean, batches: LossBatches, weight: float, needs_all: bool, held_gradients: bool
+    ) -> tuple[float | None, Sequence[Tensor]]:
+        """Decide whether the loss is weighted before its backward pass. This may be a collective call.
+
+        Usually the all-reduce weights each worker's gradient. That is too late for gradients that are added up before
+        it: over several batches, or over the workers within a backward pass that `needs_all` of them.
+
+        Returns:
+            The factor for the loss, or None if the all-reduce applies `weight`; and the parameters whose `.grad` must
+            be None again after the backward pass, because the losses of all workers have the weight 0.
+        """
+        objects = self.state.objects
+        factor = None
+        untouched: Sequence[Tensor] = ()
+        is_accumulated = not self.syncs or self.state.gradients is Gradients.LOCAL
+        if is_accumulated or needs_all:
+            is_usual = not (is_accumulated or objects.distributed.roots or batches.is_summed or self._has_own_weight)
+            if is_usual and mean.parameters:
+                factor = mean.foresee(weight)
+            if factor is None:
+                factor = self._driver.ask(partial(mean.weigh, weight))
+            if factor is None and not held_gradients:  # a gradient of zero would still move weights by their momentum
+                untouched = self._list_without_gradient()
+            factor = factor or 0.0
+        if batches.is_summed:
+            factor = self._driver.worker.world_size if weight else 0.0
+        return factor, untouched
+
+    def _list_without_gradient(self) -> list[Tensor]:
+        return [parameter for parameter in self.state.objects.list_optimized() if parameter.grad is None]
+
+    def _may_overlap(self, mean: GradientMean) -> bool:
+        """Whether the all-reduce may begin during the backward pass."""
+        if not (mean.overlaps and self.syncs):
+            return False
+        # DDP and FSDP use torch's group in an order of their own, so nnlo must not use that group meanwhile.
+        worker = self._driver.allreduce
+        return not (self.state.objects.distributed.roots and worker and worker.torch_group)
+
+    def _differentiate_together(
+        self, loss: Tensor, batches: LossBatches, weight: float, keywords: dict[str, Any], differentiate: Differentiate
+    ) -> None:
+        """Run a backward pass that communicates, which every worker must do even if its loss has the `weight` 0."""
+        if not weight and not loss.isfinite().all():
+            stop_nan(loss)
         state = self.state
         state.trains_in_eval_mode = not state.is_in_train_mode
-        state.loss_weight = weight
+        state.loss_weight = batches.weight if math.isnan(weight) else weight
         try:
             # In one thread, the sums for tensors on the host and on a device have the same order on all workers.
             with torch.autograd.set_multithreading_enabled(False) if state.has_gathered else nullcontext():

@@ -146,11 +146,42 @@ class Stepping(ABC):
     ) -> None:
         """Implement `Run.backward`: find the loss's batch, compute the gradients, and record the loss.
 
-        If `differentiate` is given, it is called in the place of `loss.backward`. `divisor` is as in `LossBatches`.
+        Args:
+            samples: The weight of the loss, if the script gives one; by default the size of the loss's batch.
+            batch: The batch that the loss belongs to, if the script names it.
+            reduction: Whether the workers' losses are averaged ("mean") or added ("sum").
+            keywords: The keywords for `loss.backward`.
+            differentiate: Called in the place of `loss.backward`, if given.
+            divisor: See `LossBatches`.
         """
         if self._progress.is_finished:
             refuse(ENDED, call="run.backward()")
         self._driver.repeat_swallowed_error()
+        self._check_arguments(loss, samples, reduction, keywords)
+        self._collectives.warnings.check_backward()
+        is_plain = samples is None and differentiate is None and keywords.get("gradient") is None
+        batches = self._find_batches(batch, samples, reduction, divisor, is_plain)
+
+        is_in_closure = TorchCall.STEP in self._within
+        is_evaluated_again = is_in_closure and self.state.has_pending_gradients
+        micro_step = self._add_gradient(loss, batches, keywords, differentiate or loss.backward)
+        if is_in_closure and self.handover.stage is Stage.TRAINING:
+            self._driver.engine.note_evaluation()  # so that a long step with many evaluations is no stall
+        if micro_step is None or self._progress.is_halted:
+            self._drop_step()
+            return
+
+        has_weight = samples is not None or batch is not None or batches.is_summed
+        # A loss of gathered outputs is the same on all workers, so their weights do not matter.
+        if not (has_weight or batches.reads_terms or self.state.has_gathered_outputs):
+            self._progress.warnings.check_loss(batches)
+        self.state.has_gathered_outputs = False
+        self.state.iterators.unjoined = None
+        self._has_foreign_gradients = False
+        self._record_loss(loss, batches, micro_step, is_evaluated_again)
+
+    def _check_arguments(self, loss: Tensor, samples: float | None, reduction: str, keywords: dict[str, Any]) -> None:
+        """Raise OptionsError if the script has called `Run.backward` with wrong arguments."""
         if samples is not None and not samples >= 0:
             raise OptionsError(f"run.backward(): samples must be 0 or more, not {samples}")
         if reduction not in ("mean", "sum"):
@@ -165,35 +196,31 @@ class Stepping(ABC):
                 f"run.backward(): the loss has the shape {tuple(loss.shape)}: give a scalar; if the axis comes from "
                 "run.gather() of a scalar, write nnlo.gather(), which leaves scalars as they are"
             )
-        self._collectives.warnings.check_backward()
+
+    def _find_batches(
+        self, batch: Any, samples: float | None, reduction: str, divisor: float | None, is_plain: bool
+    ) -> LossBatches:
+        """Return the batches that a loss belongs to, and how the loss counts among the losses of all workers.
+
+        A loss `is_plain` if the script gives neither a weight nor a backward pass or a gradient of its own for it.
+        The other arguments are as for `backward`.
+        """
         batches = self.state.iterators.select(batch, samples)._replace(is_summed=reduction == "sum")
         if self.state.shard_scores.is_waiting:
             self._check_scores(batches)
-        is_plain = samples is None and differentiate is None and keywords.get("gradient") is None
-        if self.divides_batches and is_plain and not batches.is_summed:
-            batches = batches._replace(reads_terms=True, is_zipped=batch is None and len(batches.new) > 1)
-        elif batches.weight and self.divides_batches:
-            batches = batches._replace(divisor=divisor)
-        is_evaluated_again = TorchCall.STEP in self._within and self.state.has_pending_gradients  # by a closure
-        micro_step = self._add_gradient(loss, batches, keywords, differentiate or loss.backward)
-        if TorchCall.STEP in self._within and self.handover.stage is Stage.TRAINING:
-            self._driver.engine.note_evaluation()  # of a closure, so that a long step is no stall
-        if micro_step is None or self._progress.is_halted:
-            self._drop_step()
-            return
-        has_weight = samples is not None or batch is not None or batches.is_summed
-        # A loss of gathered outputs is the same on all workers, so their weights do not matter.
-        if not (has_weight or batches.reads_terms or self.state.has_gathered_outputs):
-            self._progress.warnings.check_loss(batches)
-        self.state.has_gathered_outputs = False
-        self.state.iterators.unjoined = None
-        self._has_foreign_gradients = False
-        is_first = micro_step.loss is None
-        if is_first:
+        if not self.divides_batches:
+            return batches
+        if is_plain and not batches.is_summed:
+            return batches._replace(reads_terms=True, is_zipped=batch is None and len(batches.new) > 1)
+        return batches._replace(divisor=divisor) if batches.weight else batches
+
+    def _record_loss(self, loss: Tensor, batches: LossBatches, micro_step: MicroStep, is_evaluated_again: bool) -> None:
+        """Add the loss to the record of its micro-step. If a closure evaluates it again, only the first one counts."""
+        if micro_step.loss is None:
             micro_step.weight = batches.weight
-        if is_first or (batches.weight and not is_evaluated_again):
-            recorded = self._read_loss(loss.detach(), micro_step)
-            micro_step.loss = recorded if micro_step.loss is None else micro_step.loss + recorded
+            micro_step.loss = self._read_loss(loss.detach(), micro_step)
+        elif batches.weight and not is_evaluated_again:
+            micro_step.loss = micro_step.loss + self._read_loss(loss.detach(), micro_step)
 
     def _check_scores(self, batches: LossBatches) -> None:
         """Refuse to train on after an uncombined evaluation. In other modes, each worker has a model of its own."""

@@ -143,9 +143,19 @@ class LoopTerms:
         is_unclear: bool,
         is_late: bool = False,
     ) -> tuple[Callable[[Tensor, Form], Tensor] | None, float | None]:
-        """Return what gives the counted terms their factors, if they need any, and the loss's divisor.
+        """All-gather the summaries of the workers' losses, and decide how the terms of this worker's loss count.
 
-        A worker `is_late` if its own loss has needed no comparison. It keeps the divisor that it has chosen.
+        If the losses cannot be weighted, every worker notes the same refusal, which `end` raises.
+
+        Args:
+            own: The summary of this worker's `loss`.
+            is_unclear: Whether the loss has a term that may belong to either of two unequally divided loaders.
+            is_late: Whether this worker's loss has needed no comparison, so that it only joins the other workers'
+                call. Such a worker keeps the divisor that it has chosen.
+
+        Returns:
+            The function that gives the terms of the loss their factors, or None if they need none; and
+            `LossBatches.divisor`.
         """
         while True:  # at most twice
             message = [np.array(weights, np.float64).view(np.uint8), own.encode()]
@@ -161,19 +171,11 @@ class LoopTerms:
             own = self._summarise(self._form.read_devices(), own.weight, own.rows, own.witness)
         are_late, are_unclear = rows[:, RECORD : RECORD + 2].T.tolist()
         plan = comparison.choose_plan()
-        if any(are_unclear):
-            self._refusal = _ZIPPED
-        elif plan in _REFUSALS:
-            self._refusal = _REFUSALS[plan]
-        elif any(are_late) and any(divisor < 0 for part in comparison.parts for divisor in part.divisors):
-            self._refusal = _NEGATIVE
-        elif plan is WeightingPlan.DIFFERENT and not all(map(_follows_samples, comparison.filled)):
-            self._refusal = _DIFFERENT
-        elif plan in (WeightingPlan.KEEP, WeightingPlan.BY_DIVISORS) and len(comparison.filled) > 1:
-            self._refusal = self._watch.find_fault([part for part in parts if not part[0].is_blank])
+        self._note_refusal(comparison, plan, parts, has_late=any(are_late), has_unclear=any(are_unclear))
         by_samples = math.nan if any(are_late) else None
         if plan is not WeightingPlan.BY_DIVISORS or self._refusal:
             return None, by_samples
+
         sample_share = comparison.share(own, "samples")
         if any(part.needs_device for part in comparison.parts):
             assert self._form is not None
@@ -181,11 +183,34 @@ class LoopTerms:
             sums = summands.clone()
             await mean.add_up(sums.view(-1))
             shares = find_shares(summands, sums, sample_share)
-        elif decided := [part for late, part in zip(are_late, summaries, strict=True) if late and not part.is_blank]:
+        elif decided := _list_decided(summaries, are_late):
             return None, _match_divisor(comparison, own, decided)
         else:
             shares = comparison.find_shares(own)
         return partial(weigh_terms, factors=shares / sample_share, comparison=comparison), by_samples
+
+    def _note_refusal(
+        self,
+        comparison: PartLosses,
+        plan: WeightingPlan,
+        parts: list[tuple[LossSummary, PartWeights]],
+        has_late: bool,
+        has_unclear: bool,
+    ) -> None:
+        """Keep the message for `end` to raise, if the workers' `parts` cannot give the gradient of the whole batch.
+
+        `has_late` and `has_unclear` say whether any worker has called `_compare` with `is_late` or `is_unclear`.
+        """
+        if has_unclear:
+            self._refusal = _ZIPPED
+        elif plan in _REFUSALS:
+            self._refusal = _REFUSALS[plan]
+        elif has_late and any(divisor < 0 for part in comparison.parts for divisor in part.divisors):
+            self._refusal = _NEGATIVE
+        elif plan is WeightingPlan.DIFFERENT and not all(map(_follows_samples, comparison.filled)):
+            self._refusal = _DIFFERENT
+        elif plan in (WeightingPlan.KEEP, WeightingPlan.BY_DIVISORS) and len(comparison.filled) > 1:
+            self._refusal = self._watch.find_fault([part for part in parts if not part[0].is_blank])
 
 
 def _decode(message: Bytes) -> tuple[LossSummary, PartWeights]:
@@ -207,6 +232,11 @@ def _is_simple(form: Form, own: LossSummary) -> bool:
 def _can_weigh(own: LossSummary) -> bool:
     """Whether the divisor of a single mean can be the weight of its gradient."""
     return own.divisors[0] > 0 or (own.divisors[0] == 0 and not own.may_count_samples[0])
+
+
+def _list_decided(summaries: list[LossSummary], are_late: list[float]) -> list[LossSummary]:
+    """The summaries of the late workers' losses, which have a gradient and already count by their own divisors."""
+    return [part for late, part in zip(are_late, summaries, strict=True) if late and not part.is_blank]
 
 
 def _match_divisor(comparison: PartLosses, own: LossSummary, decided: list[LossSummary]) -> float:
