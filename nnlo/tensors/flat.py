@@ -16,7 +16,7 @@ import json
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property, reduce
 from itertools import zip_longest
 from typing import Any, TypeAlias
@@ -209,34 +209,29 @@ class Layout:
         _check_tensors(module, trained)
         dtype = reduce(torch.promote_types, (parameter.dtype.to_real() for parameter in trained.values()))
         sharded = {name: parameter for name, parameter in module.named_parameters() if is_sharded(parameter)}
-        parameters = make_slots((name, as_real(one).shape) for name, one in trained.items() if name not in sharded)
         state = {name: tensor for name, tensor in named_tensors(module).items() if name not in trained}
-        floats: list[NamedShape] = []
-        others: list[NamedShape] = []  # which are sent as int64
-        for name, tensor in state.items():
-            if name not in changes.changing or tensor.layout is not torch.strided:
-                continue
-            if tensor.dtype == dtype and name not in changes.exact:
-                floats.append((name, tensor.shape))
-            elif _is_integer(tensor):
-                others.append((name, tensor.shape))
-            elif tensor.numel():
-                others.append((name, (math.ceil(tensor.nbytes / torch.int64.itemsize),)))
-        mutated = tuple(slot for slot in parameters if slot.name in changes.mutated)
-        mutations = [(slot.name, (2, *slot.shape)) for slot in mutated if changes.sends_mutations]
+
+        parameters = make_slots((name, as_real(one).shape) for name, one in trained.items() if name not in sharded)
+        floats, others = _sort_changing_state(state, changes, dtype)
+        mutated, mutations = _find_mutations(parameters, changes)
         buffers = make_slots([*floats, *mutations])
-        slots = (parameters, buffers, make_slots(others))
-        constants = {name: one for name, one in state.items() if name not in changes.changing and not is_of_loss(name)}
-        shapes = {name: torch.tensor(parameter.shape, device="cpu") for name, parameter in sharded.items()}
-        digest = _compute_digest(dtype, slots, constants | shapes, rename)
-        sharded_weights = sum(parameter.numel() for parameter in sharded.values() if parameter.requires_grad)
-        counter_shapes = tuple(state[name].shape for name, _ in others)
-        sent = buffers[len(floats) :]
-        layout = cls(dtype, *slots, digest, mutated, sent, parameter_dtype(module), sharded_weights, counter_shapes)
-        for name, constant in constants.items():
-            if is_plain_dense(constant):
-                shapes[name] = torch.tensor([*str(constant.dtype).encode(), *constant.shape], device="cpu")
-        return replace(layout, shapes_digest=_compute_digest(dtype, slots, constants | shapes, rename))
+        counters = make_slots(others)
+        digest, shapes_digest = _compute_digests(
+            dtype, (parameters, buffers, counters), state, changes, sharded, rename
+        )
+        return cls(
+            dtype=dtype,
+            parameters=parameters,
+            buffers=buffers,
+            counters=counters,
+            digest=digest,
+            mutated=mutated,
+            mutations=buffers[len(floats) :],
+            main_dtype=parameter_dtype(module),
+            sharded=sum(parameter.numel() for parameter in sharded.values() if parameter.requires_grad),
+            counter_shapes=tuple(state[name].shape for name, _ in others),
+            shapes_digest=shapes_digest,
+        )
 
     def describe_loss_buffers(self) -> dict[str, list[Any]]:
         """The names and shapes of the slots of loss modules, for each of "buffers" and "counters" that has some."""
@@ -273,6 +268,39 @@ def _check_tensors(module: nn.Module, trained: Mapping[str, Tensor]) -> None:
             )
 
 
+def _sort_changing_state(
+    state: Mapping[str, Tensor], changes: StateChanges, dtype: torch.dtype
+) -> tuple[list[NamedShape], list[NamedShape]]:
+    """Sort the buffers and frozen parameters that change into the two sections of a message.
+
+    Returns:
+        The tensors of the type `dtype` that workers average, and all other tensors. These others are sent as int64:
+        integers by their values, and any other type as raw bytes.
+    """
+    floats: list[NamedShape] = []
+    others: list[NamedShape] = []
+    for name, tensor in state.items():
+        if name not in changes.changing or tensor.layout is not torch.strided:
+            continue
+        if tensor.dtype == dtype and name not in changes.exact:
+            floats.append((name, tensor.shape))
+        elif _is_integer(tensor):
+            others.append((name, tensor.shape))
+        elif tensor.numel():
+            others.append((name, (math.ceil(tensor.nbytes / torch.int64.itemsize),)))
+    return floats, others
+
+
+def _find_mutations(
+    parameters: tuple[TensorSlot, ...], changes: StateChanges
+) -> tuple[tuple[TensorSlot, ...], list[NamedShape]]:
+    """Return `Layout.mutated`, and the names and shapes for `Layout.mutations`."""
+    mutated = tuple(slot for slot in parameters if slot.name in changes.mutated)
+    if not changes.sends_mutations:
+        return mutated, []
+    return mutated, [(slot.name, (2, *slot.shape)) for slot in mutated]
+
+
 def _is_integer(tensor: Tensor) -> bool:
     return not (tensor.is_floating_point() or tensor.is_complex())
 
@@ -290,6 +318,27 @@ def make_slots(shapes: Iterable[NamedShape]) -> tuple[TensorSlot, ...]:
 def count_elements(slots: tuple[TensorSlot, ...]) -> int:
     """The length of the vector that holds these slots."""
     return slots[-1].offset + slots[-1].size if slots else 0
+
+
+def _compute_digests(
+    dtype: torch.dtype,
+    slots: tuple[tuple[TensorSlot, ...], ...],
+    state: Mapping[str, Tensor],
+    changes: StateChanges,
+    sharded: Mapping[str, Tensor],
+    rename: Callable[[str], str],
+) -> tuple[str, str]:
+    """Return `Layout.digest` and `Layout.shapes_digest`. `state` has the module's buffers and frozen parameters."""
+    constants = {
+        name: tensor for name, tensor in state.items() if name not in changes.changing and not is_of_loss(name)
+    }
+    # Each rank has other values of a sharded parameter, so only its shape counts.
+    shapes = {name: torch.tensor(parameter.shape, device="cpu") for name, parameter in sharded.items()}
+    digest = _compute_digest(dtype, slots, constants | shapes, rename)
+    for name, constant in constants.items():
+        if is_plain_dense(constant):
+            shapes[name] = torch.tensor([*str(constant.dtype).encode(), *constant.shape], device="cpu")
+    return digest, _compute_digest(dtype, slots, constants | shapes, rename)
 
 
 def _compute_digest(

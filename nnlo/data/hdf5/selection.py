@@ -378,43 +378,74 @@ class ArrayFinder:
 
 
 def describe_layout(handle: h5py.File, selections: Sequence[ArraySelection], reads_all_rows: bool = True) -> FileLayout:
-    """What the selected arrays of a file mean, to compare with other files, and which were not written in full.
+    """Describe the selected arrays of a file, so that they can be compared with the arrays of other files.
 
-    Unless the reader `reads_all_rows`, it may skip empty rows between the others.
+    Args:
+        selections: The features, and then any labels and weights.
+        reads_all_rows: False if the reader may skip rows. Features then count as having empty rows only if their
+            last row is empty.
     """
     names = dict.fromkeys(f"'{selection.spec.name}'" for selection in selections)
-    layout = FileLayout(" and ".join(names), hint="; ".join(dict.fromkeys(filter(None, map(_hint, selections)))))
+    hints = dict.fromkeys(filter(None, map(_hint, selections)))
+    layout = FileLayout(" and ".join(names), hint="; ".join(hints))
     layout.names.update(_read_names(selections[:2]))
     for selection in selections:
-        name = selection.spec.name
         if not selection.spec.columns:
-            layout.members[name] = list(selection.members) or selection.list_block_columns()
-            layout.fields[name] = selection.list_fields()
-        for member, array in zip(selection.members or selection.spec.columns or [""], selection.arrays, strict=True):
-            types = {field: array.dtype[field] for field in array.dtype.names or ()} or {member: array.dtype}
-            for field, dtype in types.items():
-                if selection.spec.columns:  # their table may have another name in each file
-                    what = f"the column '{field}'"
-                else:
-                    what = f"'{field}' in '{name}'" if field else f"'{name}'"
-                if numbers := h5py.check_enum_dtype(dtype.base):
-                    layout.enums[what] = {str(key): int(number) for key, number in numbers.items()}
-                elif codes := read_categories(handle.filename, array.dataset):
-                    layout.categories[what] = codes
+            layout.members[selection.spec.name] = list(selection.members) or selection.list_block_columns()
+            layout.fields[selection.spec.name] = selection.list_fields()
+        for what, dtype, dataset in _list_value_types(selection):
+            if numbers := h5py.check_enum_dtype(dtype.base):
+                layout.enums[what] = {str(key): int(number) for key, number in numbers.items()}
+            elif codes := read_categories(handle.filename, dataset):
+                layout.categories[what] = codes
+    unwritten, empty_rows = _find_unwritten(selections, reads_all_rows)
+    sources = _list_source_files(handle, selections[0].arrays[0].dataset)
+    is_self_contained = _is_self_contained(handle, selections)
+    return replace(
+        layout, unwritten=unwritten, empty_rows=empty_rows, sources=sources, is_self_contained=is_self_contained
+    )
+
+
+def _list_value_types(selection: ArraySelection) -> Iterator[tuple[str, np.dtype[Any], h5py.Dataset]]:
+    """Yield the name for messages, the type and the dataset of each array, or of each field of a compound array."""
+    spec = selection.spec
+    for member, array in zip(selection.members or spec.columns or [""], selection.arrays, strict=True):
+        types = {field: array.dtype[field] for field in array.dtype.names or ()} or {member: array.dtype}
+        for field, dtype in types.items():
+            if spec.columns:  # their table may have another name in each file
+                what = f"the column '{field}'"
+            else:
+                what = f"'{field}' in '{spec.name}'" if field else f"'{spec.name}'"
+            yield what, dtype, array.dataset
+
+
+def _find_unwritten(selections: Sequence[ArraySelection], reads_all_rows: bool) -> tuple[list[str], str]:
+    """Return `FileLayout.unwritten` and `FileLayout.empty_rows`. The arguments are as for `describe_layout`."""
+    unwritten = []
+    empty_rows = ""
     feature_datasets = {array.dataset for array in selections[0].arrays}
-    for dataset, axis in {array.dataset: array.axis for selection in selections for array in selection.arrays}.items():
+    sample_axes = {array.dataset: array.axis for selection in selections for array in selection.arrays}
+    for dataset, axis in sample_axes.items():
         if text := describe_unwritten(dataset, axis):
-            layout.unwritten.append(text)
+            unwritten.append(text)
             first = 0 if reads_all_rows else dataset.shape[axis] - 1
             if dataset in feature_datasets and has_empty_rows(dataset, axis, first):
-                layout = replace(layout, empty_rows=text)
-    features = selections[0].arrays[0].dataset
+                empty_rows = text
+    return unwritten, empty_rows
+
+
+def _list_source_files(handle: h5py.File, features: h5py.Dataset) -> list[str]:
+    """The real paths of the files that hold the `features`, if these are a virtual dataset or an external link."""
     paths = [path for _, path, _ in find_sources(features) if path]
     if features.file != handle:
         paths.append(features.file.filename)
-    layout.sources.extend(dict.fromkeys(map(os.path.realpath, paths)))
+    return list(dict.fromkeys(map(os.path.realpath, paths)))
+
+
+def _is_self_contained(handle: h5py.File, selections: Sequence[ArraySelection]) -> bool:
+    """Whether the file stores all selected values itself, without virtual datasets or external links."""
     datasets = {array.dataset for selection in selections for array in selection.arrays}
-    return replace(layout, is_self_contained=not any(each.is_virtual or each.file != handle for each in datasets))
+    return not any(dataset.is_virtual or dataset.file != handle for dataset in datasets)
 
 
 def _read_names(selections: Sequence[ArraySelection]) -> DataNames:
