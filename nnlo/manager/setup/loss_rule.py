@@ -18,13 +18,15 @@ the trial has shown that the loss is not a mean. Without `micro_batch`, such a g
 - The model has BatchNorm, or a random generator object of its own.
 - The step function calls `nnlo.gather`.
 - The batch does not have one row for each sample, or the step function fails on a slice of it.
+
+The conditions on a job are in `division/conditions.py`, and the advice to the user is in `division/advice.py`.
 """
 
 from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -42,6 +44,27 @@ from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import has_sample_rows
 from nnlo.manager.facts import check_facts
+from nnlo.manager.setup.division.advice import (
+    GATHER_IN_STEP,
+    advise_splitting,
+    describe_fault,
+    name_cure,
+    warn_of_no_mean,
+)
+from nnlo.manager.setup.division.conditions import (
+    accumulates,
+    averages,
+    can_collate_whole,
+    can_compute_whole,
+    can_defer,
+    can_read_one_batch,
+    can_try_whole_collation,
+    divides,
+    has_several_batches,
+    is_cut,
+    may_need_batch,
+    pools_norms,
+)
 from nnlo.manager.setup.division.loss_inputs import LossFindings, gathers_itself, observe_labels
 from nnlo.manager.setup.division.samples import TRYING_WORKERS, TrialSamples, count_global_batch
 from nnlo.manager.setup.division.trial import (
@@ -53,7 +76,6 @@ from nnlo.manager.setup.division.trial import (
     follow_changes,
     try_parts,
 )
-from nnlo.manager.setup.norms import find_whole_micro_batch
 from nnlo.manager.setup.probe import StepFacts
 from nnlo.manager.setup.step_kinds import list_fixes_for_pausing
 from nnlo.manager.setup.variables.plan import find_obstacle
@@ -69,10 +91,9 @@ from nnlo.model.manual.trial import TrialStep
 from nnlo.model.scores.pairing import Pairing
 from nnlo.model.sync_norm.layers import list_norms
 from nnlo.observer import Feature, Observer
-from nnlo.roles.compute.loss_joiner import FOR_MEAN, FOR_TOKENS
+from nnlo.roles.compute.loss_joiner import FOR_MEAN
 from nnlo.roles.plan import ExchangePlan
 from nnlo.tensors.flat import Layout
-from nnlo.tensors.loss_modules import is_of_loss
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.structure import list_arrays
 from nnlo.text.formatting import format_size
@@ -83,12 +104,14 @@ _MOST_BYTES = 256 << 20
 #: From this size on, the log says how to do without gathering.
 _COSTLY_BYTES = 1 << 20
 
-_GATHER_IN_STEP = "compute the loss from output, labels = nnlo.gather((output, labels))"
-_IN_FORWARD = "let the model take what depends on the batch from nnlo.gather(x)"
-_IN_LAYER = "in a layer, compute add_loss from rows = nnlo.gather(x), and a regulariser as its value / len(rows)"
-_FOR_MASKS = "for a masked mean, a step can return {'loss': loss, 'samples': mask.sum()} instead"
-_FOR_PADDING = "build masks from x.size(1), not lengths.max(), and pass total_length=x.size(1) to pad_packed_sequence"
-_GATHER_INPUTS = "or return model(**nnlo.gather(batch)).loss, for which each worker computes the whole batch"
+
+class _Evidence(NamedTuple):
+    """A job whose `loss_rule` is yet to be decided, and what the workers know about its loss before any trial."""
+
+    job: JobPlan
+    steps: Sequence[StepFacts]
+    findings: Sequence[LossFindings]  # their sizes are without the `growth`
+    growth: float  # the factor by which the float64 of `nnlo check` enlarges tensors, which must not decide anything
 
 
 class _Gathering(NamedTuple):
@@ -103,7 +126,7 @@ class _Gathering(NamedTuple):
         """Whether the loss gets the rows of all parts, from nnlo or by the user's own calls of `nnlo.gather`."""
         rule = self.job.loss_rule
         is_gathered = any(found.gathers_itself for found in self.findings)
-        return rule.gathers or (rule.calls_gather and (is_gathered or not _can_defer(self.job, self.steps[0])))
+        return rule.gathers or (rule.calls_gather and (is_gathered or not can_defer(self.job, self.steps[0])))
 
     @property
     def failure_on_part(self) -> str:
@@ -122,114 +145,231 @@ async def choose_loss_rule(
 ) -> JobPlan:
     """Decide which samples the loss sees, and whether batches have to be collated or computed whole.
 
-    Every rank must call this, once the ranks have agreed on the loss and the `layout`. It may run the step on a few
-    samples. `facts` are what this rank has found of the training step; None if it does not train. `calls_gather` is
-    whether the step does so on any rank. Raises OptionsError on every rank.
+    Every rank must call this, once the ranks have agreed on the loss. It may run the step on a few samples.
+
+    Args:
+        layout: The tensors that messages carry, as the ranks have agreed.
+        state: The model, and the saved state to which each trial returns.
+        facts: What this rank's probe has found of the training step; None if the rank does not train.
+        calls_gather: Whether the step calls `nnlo.gather` on any rank.
+
+    Raises:
+        OptionsError: On every rank.
     """
-    if job.gather_loss is False and _divides(job):
+    if job.gather_loss is False and divides(job):
         job = job.add(division=Division())
-    if not (_averages(job) or job.step_batches > 1 or job.data.is_full_batch):
+    if not (averages(job) or job.step_batches > 1 or job.data.is_full_batch):
         return job
-    if job.division and job.division.collates_whole and _can_collate_whole(job):
-        job = job.add(collates_whole=True)
-    if job.gather_loss is not False and not job.whole_reason and _can_compute_whole(job, state):
-        job = job.add(whole_reason=find_obstacle(job, state.module, data, calls_gather))
-    compare = partial(_compare_parts, transport, state, data, facts, layout)
-    choose = partial(_choose_gathering, transport, state, data, facts, compare)
-    gathering, verdict = await choose(job)
-    if _divides(job) and job.division:  # a resumed run keeps its division, and compares only the step's numbers
-        verdict = PartsVerdict(summed_numbers=verdict.summed_numbers)
-    collates_whole = False
-    may_help = verdict.needs_whole_collation or verdict.chooses_samples
-    if may_help and _can_compute_whole(job, state) and _can_collate_whole(job):
-        collated, second = await choose(job.add(collates_whole=True))
-        if second.relation is Relation.FAILURE and verdict.relation is not Relation.FAILURE:
-            second = second._replace(relation=Relation.PADDING)
-        if verdict.needs_whole_collation or second.is_exact:  # a mere doubt must not stop a program that works
-            verdict = second
-            if collates_whole := not second.is_fault:
-                gathering = collated
+    job = _decide_before_trial(job, state, data, calls_gather)
+
+    trials = _LossTrials(transport, state, data, facts, layout)
+    gathering, verdict, collates_whole = await trials.choose_way(job)
     if verdict.has_unequal_rows and verdict.relation is Relation.MEAN:
         gathering = _stay_local(gathering)
     conclude = partial(_conclude, gathering, verdict, collates_whole, state, warns=transport.rank == 0)
     job = await run_on_all(transport, conclude)
-    signatures = tuple(signature for _, signature in verdict.forms)
-    job = job.add(loss_signatures=signatures)
+
+    job = job.add(loss_signatures=tuple(signature for _, signature in verdict.forms))
     follow_changes(state.module, verdict)
-    if _divides(job) and job.algorithm.sync_every == 1:  # else an update has several batches
+    if divides(job) and job.algorithm.sync_every == 1:  # else an update has several batches
         job = job.with_step(summed_numbers=tuple(verdict.summed_numbers))
     rule = job.loss_rule
-    if job.data.is_full_batch and rule.gathers and not (rule.calls_gather or _accumulates(job)):
-        can_cut = all(found.can_repeat for found in gathering.findings) and not gathering.failure_on_part
-        if can_cut and data.samples > DEFAULT_MICRO_BATCH:
-            job = job.with_micro_batches(DEFAULT_MICRO_BATCH)
+    if _should_cut_full_batch(job, gathering, data):
+        job = job.with_micro_batches(DEFAULT_MICRO_BATCH)
     return plan_joining(job, gathering.steps, rule.calls_gather)
 
 
-async def _choose_gathering(
-    transport: Transport,
-    state: SavedState,
-    data: TrainingDataPlan,
-    facts: StepFacts | None,
-    compare: Callable[[_Gathering], Awaitable[PartsVerdict]],
-    job: JobPlan,
-) -> tuple[_Gathering, PartsVerdict]:
-    """Try the gathered loss, and if that fails the loss on each part; return the choice and the verdict on it."""
-    own = facts and [asdict(facts), asdict(_inspect_loss(job, state, data, facts))]
-    gathered = [entry for entry in await all_gather_object(transport, own) if entry]
-    steps = [StepFacts(**step) for step, _ in gathered]
-    growth = Observer.growth if Observer.current else 1.0  # by the float64 of `nnlo check`, which must not decide
-    first = [
-        replace(found, input_bytes=found.input_bytes / growth, output_bytes=found.output_bytes / growth)
-        for found in (LossFindings(**fields) for _, fields in gathered)
-    ]
+def _decide_before_trial(job: JobPlan, state: SavedState, data: TrainingDataPlan, calls_gather: bool) -> JobPlan:
+    """Return the job that collates whole if the resumed run did, and computes whole if its variables need it."""
+    if job.division and job.division.collates_whole and can_collate_whole(job):
+        job = job.add(collates_whole=True)
+    if job.gather_loss is not False and not job.whole_reason and can_compute_whole(job, state):
+        job = job.add(whole_reason=find_obstacle(job, state.module, data, calls_gather))
+    return job
 
-    async def decide(**shown: Any) -> _Gathering:
-        findings = [replace(found, **shown) for found in first]
-        rule = await run_on_all(transport, partial(_decide, job, data, steps, findings, warns=transport.rank == 0))
-        rule = _with_terms(replace(rule, most_bytes=rule.most_bytes * growth), job, steps[0])
+
+def _should_cut_full_batch(job: JobPlan, gathering: _Gathering, data: TrainingDataPlan) -> bool:
+    """Return whether the gathered batch of `--batch all` is to run in micro-batches of the default size."""
+    rule = job.loss_rule
+    if not (job.data.is_full_batch and rule.gathers) or rule.calls_gather or accumulates(job):
+        return False
+    can_cut = all(found.can_repeat for found in gathering.findings) and not gathering.failure_on_part
+    return can_cut and data.samples > DEFAULT_MICRO_BATCH
+
+
+class _LossTrials:
+    """Tries the ways to get a batch's result from its parts. Every method is a collective of all ranks."""
+
+    def __init__(
+        self, transport: Transport, state: SavedState, data: TrainingDataPlan, facts: StepFacts | None, layout: Layout
+    ) -> None:
+        self._transport = transport
+        self._state = state
+        self._data = data
+        self._facts = facts
+        self._layout = layout
+
+    async def choose_way(self, job: JobPlan) -> tuple[_Gathering, PartsVerdict, bool]:
+        """Try the job as it is, and again with batches that are collated whole if that may help.
+
+        Returns:
+            Whether the loss is gathered, the verdict on that choice, and whether batches are to be collated whole.
+        """
+        gathering, verdict = await self._choose_gathering(job)
+        if divides(job) and job.division:  # a resumed run keeps its division, and compares only the step's numbers
+            verdict = PartsVerdict(summed_numbers=verdict.summed_numbers)
+        may_help = verdict.needs_whole_collation or verdict.chooses_samples
+        if not (may_help and can_try_whole_collation(job, self._state)):
+            return gathering, verdict, False
+
+        collated, second = await self._choose_gathering(job.add(collates_whole=True))
+        if second.relation is Relation.FAILURE and verdict.relation is not Relation.FAILURE:
+            second = second._replace(relation=Relation.PADDING)
+        if not (verdict.needs_whole_collation or second.is_exact):  # a mere doubt must not stop a program that works
+            return gathering, verdict, False
+        if second.is_fault:
+            return gathering, second, False
+        return collated, second, True
+
+    async def _choose_gathering(self, job: JobPlan) -> tuple[_Gathering, PartsVerdict]:
+        """Choose whether the loss gets the gathered batch or each part; return the choice and the verdict on it."""
+        evidence = await self._collect_evidence(job)
+        gathering = await self._decide_on_all(evidence)
+        if not gathering.job.loss_rule.gathers:
+            verdict = await self._compare_if_needed(gathering)
+            is_too_large = job.data.is_full_batch and gathering.job.loss_rule.decision == "part"
+            if not (is_too_large and verdict.is_no_mean):
+                return gathering, verdict
+            # For a loss that is no mean, the inputs do not count towards the limit, so the batch may fit after all.
+            gathering = await self._decide_on_all(evidence, is_no_mean=True)
+            if not gathering.sees_batch:
+                return gathering, verdict
+        if job.loss_rule.decision == "batch" and job.step_batches == 1:  # the resumed run has tried the gathered loss
+            return gathering, await self._compare_if_needed(gathering)
+        return await self._try_gathered_loss(evidence, gathering)
+
+    async def _try_gathered_loss(self, evidence: _Evidence, gathering: _Gathering) -> tuple[_Gathering, PartsVerdict]:
+        """Compare a batch with its gathered parts. If an obstacle shows, decide and compare again without gathering."""
+        job = evidence.job
+        verdict = await self._compare(gathering)
+        obstacle = _name_gathering_obstacle(evidence, verdict)
+        may_collate = verdict.may_be_collation and can_try_whole_collation(job, self._state)
+        if job.gather_loss and may_collate and (obstacle or verdict.is_fault):
+            # A fault makes the caller try to collate whole. `--gather-loss` is refused only if that fails too.
+            return gathering, verdict if verdict.is_fault else verdict._replace(relation=Relation.LOSS)
+        if not obstacle:
+            gathering, obstacle = await self._try_local_loss(evidence, gathering, verdict)
+        if obstacle and job.loss_rule.decision != "batch":
+            gathering = await self._decide_on_all(evidence, obstacle=obstacle)
+            return gathering, await self._compare_if_needed(gathering)
+        cutter = job.loss.step.micro_batching
+        is_used = _needs_verdict(gathering, self._state) and not (cutter and cutter.most == 1)
+        return gathering, verdict if is_used else PartsVerdict()
+
+    async def _try_local_loss(
+        self, evidence: _Evidence, gathering: _Gathering, verdict: PartsVerdict
+    ) -> tuple[_Gathering, str]:
+        """Give the loss each part, where the `verdict` on the gathered loss leaves a question open.
+
+        After a fault, the question is whether gathering has caused it. With several batches in a step, whose losses
+        are averaged even if each is gathered, the question is whether the loss is a mean.
+
+        Returns:
+            The choice with the new findings, and the obstacle to gathering, or "".
+        """
+        has_several = has_several_batches(evidence.job)
+        if verdict.relation is Relation.FAILURE or not (verdict.is_fault or has_several):
+            return gathering, ""
+        local = await self._compare(_stay_local(gathering, reads_form=not has_several))
+        if verdict.is_fault:  # gathering spoils outputs that number the rows of their part, for example
+            return gathering, OTHER_LOSS if local.is_exact else ""
+        if local.is_no_mean:
+            gathering = await self._decide_on_all(evidence, is_no_mean=True)
+        return gathering, ""
+
+    async def _collect_evidence(self, job: JobPlan) -> _Evidence:
+        """Let each worker inspect its loss, and give every rank the findings of all workers."""
+        facts = self._facts
+        own = facts and [asdict(facts), asdict(_inspect_loss(job, self._state, self._data, facts))]
+        gathered = [entry for entry in await all_gather_object(self._transport, own) if entry]
+        steps = [StepFacts(**step) for step, _ in gathered]
+        growth = Observer.growth if Observer.current else 1.0
+        findings = [
+            replace(found, input_bytes=found.input_bytes / growth, output_bytes=found.output_bytes / growth)
+            for found in (LossFindings(**fields) for _, fields in gathered)
+        ]
+        return _Evidence(job, steps, findings, growth)
+
+    async def _decide_on_all(self, evidence: _Evidence, **shown: Any) -> _Gathering:
+        """Decide the `loss_rule` by the `evidence`, and by the fields of `LossFindings` that a trial has `shown`."""
+        job, steps = evidence.job, evidence.steps
+        findings = [replace(found, **shown) for found in evidence.findings]
+        decide = partial(_decide, job, self._data, steps, findings, warns=self._transport.rank == 0)
+        rule = await run_on_all(self._transport, decide)
+        rule = _with_terms(replace(rule, most_bytes=rule.most_bytes * evidence.growth), job, steps[0])
         return _Gathering(job.add(loss_rule=rule), steps, findings)
 
-    async def judge(gathering: _Gathering) -> PartsVerdict:
-        return await compare(gathering) if _needs_verdict(gathering, state) else PartsVerdict()
+    async def _compare_if_needed(self, gathering: _Gathering) -> PartsVerdict:
+        return await self._compare(gathering) if _needs_verdict(gathering, self._state) else PartsVerdict()
 
-    gathering = await decide()
-    if not gathering.job.loss_rule.gathers:
-        verdict = await judge(gathering)
-        is_too_large = job.data.is_full_batch and gathering.job.loss_rule.decision == "part"
-        if not (is_too_large and verdict.is_no_mean and (gathering := await decide(is_no_mean=True)).sees_batch):
-            return gathering, verdict
-    if job.loss_rule.decision == "batch" and job.step_batches == 1:  # a resumed run has tried that
-        return gathering, await judge(gathering)
-    verdict = await compare(gathering)
-    obstacle = verdict.obstacle or next((found.doubt for found in first if found.doubt and not verdict.has_joined), "")
-    if obstacle == READS_MORE and (job.gather_loss or steps[0].loss_draws):
-        obstacle = ""
-    may_collate = verdict.may_be_collation and _can_compute_whole(job, state) and _can_collate_whole(job)
-    if job.gather_loss and may_collate and (obstacle or verdict.is_fault):  # no refusal before that cure has been tried
-        return gathering, verdict if verdict.is_fault else verdict._replace(relation=Relation.LOSS)
-    has_several = job.step_batches > 1 and not job.data.is_full_batch  # whose losses are averaged, even if gathered
-    if not obstacle and verdict.relation is not Relation.FAILURE and (verdict.is_fault or has_several):
-        local = await compare(_stay_local(gathering, reads_form=not has_several))
-        if verdict.is_fault and local.is_exact:  # as with outputs that number the rows of their part
-            obstacle = OTHER_LOSS
-        elif has_several and local.is_no_mean and not verdict.is_fault:
-            gathering = await decide(is_no_mean=True)
-    if obstacle and job.loss_rule.decision != "batch":
-        gathering = await decide(obstacle=obstacle)
-        return gathering, await judge(gathering)
-    cutter = job.loss.step.micro_batching
-    is_used = _needs_verdict(gathering, state) and not (cutter and cutter.most == 1)
-    return gathering, verdict if is_used else PartsVerdict()
+    async def _compare(self, gathering: _Gathering) -> PartsVerdict:
+        """Return what the first few workers find when they compare a batch with its parts."""
+        transport, state, facts, job = self._transport, self._state, self._facts, gathering.job
+        compares_buffers = can_compute_whole(job, state)
+        failure = "" if gathering.sees_batch else gathering.failure_on_part
+        if failure and not pools_norms(job, state):
+            return PartsVerdict(Relation.FAILURE, failure)
+        node = job.topology.nodes[transport.rank]
+        worker = (node.worker - 1) * job.topology.processes + node.place_in_team
+
+        def try_own_samples() -> list[Any]:
+            if facts is None or worker >= TRYING_WORKERS:
+                return list(PartsVerdict())
+            needs_most = bool(gathering.failure_on_part) and job.loss_rule.gathers
+            may_read_labels = not is_vouched_for(job, facts) or job.loss.step.weight is BatchWeight.GIVEN
+            looks_on = may_read_labels or has_own_layers(state.module)
+            samples = TrialSamples(job, self._data, state.module, worker, needs_most=needs_most, looks_on=looks_on)
+            changing = list_changing(self._layout) if compares_buffers else None
+            return list(try_parts(job, state, samples, facts, changing))
+
+        found = await run_and_gather(transport, try_own_samples)
+        verdict = _merge_verdicts([PartsVerdict(Relation(relation), *others) for relation, *others in found])
+        return PartsVerdict(Relation.FAILURE, failure) if failure and verdict.relation is Relation.UNKNOWN else verdict
+
+
+def _merge_verdicts(verdicts: Sequence[PartsVerdict]) -> PartsVerdict:
+    """Return the gravest of the workers' verdicts, together with the further findings of all workers."""
+    gravest = min(
+        verdicts, key=lambda one: (list(Relation).index(one.relation), not one.has_unequal_rows, not one.detail)
+    )
+    return gravest._replace(
+        chooses_samples=not gravest.is_fault and any(one.chooses_samples for one in verdicts),
+        summed_numbers=sorted({name for one in verdicts for name in one.summed_numbers}),
+        forms=[form for one in verdicts for form in one.forms],
+        variables=[variable for one in verdicts for variable in one.variables],
+        draws_globally=any(one.draws_globally for one in verdicts),
+        obstacle=next((one.obstacle for one in verdicts if one.obstacle), ""),
+        has_joined=any(one.has_joined for one in verdicts),
+    )
+
+
+def _name_gathering_obstacle(evidence: _Evidence, verdict: PartsVerdict) -> str:
+    """Return why the loss cannot get the gathered rows, or "". A worker's doubt counts unless the trial joined them."""
+    obstacle = verdict.obstacle
+    if not (obstacle or verdict.has_joined):
+        obstacle = next((found.doubt for found in evidence.findings if found.doubt), "")
+    if obstacle == READS_MORE and (evidence.job.gather_loss or evidence.steps[0].loss_draws):
+        return ""
+    return obstacle
 
 
 def _with_terms(rule: LossRule, job: JobPlan, facts: StepFacts) -> LossRule:
-    """Return `rule` with whether the graph of the loss is to be read."""
+    """Return `rule`, set to read the graph of the loss in each step if the user's code reduces the loss."""
     step = job.loss.step
     is_of_user = facts.gives_loss or (job.loss.reduction is LossReduction.UNKNOWN and not keeps_parts(job, rule))
-    if not (_divides(job) and is_of_user and type(step) is BatchStep) or isinstance(step.training, TrialStep):
+    if not (divides(job) and is_of_user and type(step) is BatchStep) or isinstance(step.training, TrialStep):
         return rule
-    is_one_pass = not (_accumulates(job) or job.config.ranks.fixed_micro_batches or job.config.devices.compile)
+    is_one_pass = not (accumulates(job) or job.config.ranks.fixed_micro_batches or job.config.devices.compile)
     return replace(rule, reads_form=True, may_weigh_terms=is_one_pass and step.weight is not BatchWeight.GIVEN)
 
 
@@ -239,7 +379,7 @@ def keeps_parts(job: JobPlan, rule: LossRule) -> bool:
 
 
 def _stay_local(gathering: _Gathering, reads_form: bool = True) -> _Gathering:
-    """Give the loss each part. It is a mean, and a gather in vain would have one worker compute the batch whole."""
+    """Return the choice that gives a mean loss each part. After a failed gather, one worker would compute it all."""
     job = gathering.job
     summary = "the loss gets each part: it is a mean over samples, whose outputs differ in length"
     rule = replace(job.loss_rule, most_bytes=0, is_required=False, summary=summary, decision="part")
@@ -250,60 +390,17 @@ def _stay_local(gathering: _Gathering, reads_form: bool = True) -> _Gathering:
 def _needs_verdict(gathering: _Gathering, state: SavedState) -> bool:
     """Return whether the trial could change how batches are divided, or cause a warning."""
     job, steps, _ = gathering
-    is_decided = _divides(job) and job.division is not None and not job.loss.step.names
-    is_decided |= bool(job.whole_reason) and not _accumulates(job)
+    is_decided = divides(job) and job.division is not None and not job.loss.step.names
+    is_decided |= bool(job.whole_reason) and not accumulates(job)
     if is_decided or job.gather_loss is False:
         return False
-    if _can_compute_whole(job, state):
+    if can_compute_whole(job, state):
         return True
-    # It may warn if only a trial can tell whether the loss is a mean.
+    # Here the trial can only cause a warning, so it is needed only if nothing else tells whether the loss is a mean.
     if adapter_of(state.module).is_keras and not job.loss.step.training:  # for the terms of `add_loss`
         return job.loss.reduction is not LossReduction.SEVERAL_MEANS
-    is_known = job.loss.reduction is not LossReduction.UNKNOWN and _can_defer(job, steps[0])
+    is_known = job.loss.reduction is not LossReduction.UNKNOWN and can_defer(job, steps[0])
     return not (is_known or isinstance(job.loss.step.training, TrialStep) or gathering.sees_batch)
-
-
-async def _compare_parts(
-    transport: Transport,
-    state: SavedState,
-    data: TrainingDataPlan,
-    facts: StepFacts | None,
-    layout: Layout,
-    gathering: _Gathering,
-) -> PartsVerdict:
-    """Return what the first few workers find when they compare a batch with its parts."""
-    job = gathering.job
-    can_compute_whole = _can_compute_whole(job, state)
-    failure = "" if gathering.sees_batch else gathering.failure_on_part
-    if failure and not _pools_norms(job, state):
-        return PartsVerdict(Relation.FAILURE, failure)
-    node = job.topology.nodes[transport.rank]
-    worker = (node.worker - 1) * job.topology.processes + node.place_in_team
-
-    def try_own_samples() -> list[Any]:
-        if facts is None or worker >= TRYING_WORKERS:
-            return list(PartsVerdict())
-        needs_most = bool(gathering.failure_on_part) and job.loss_rule.gathers
-        may_read_labels = not is_vouched_for(job, facts) or job.loss.step.weight is BatchWeight.GIVEN
-        looks_on = may_read_labels or has_own_layers(state.module)
-        samples = TrialSamples(job, data, state.module, worker, needs_most=needs_most, looks_on=looks_on)
-        return list(try_parts(job, state, samples, facts, list_changing(layout) if can_compute_whole else None))
-
-    found = await run_and_gather(transport, try_own_samples)
-    verdicts = [PartsVerdict(Relation(relation), *others) for relation, *others in found]
-    verdict = min(
-        verdicts, key=lambda one: (list(Relation).index(one.relation), not one.has_unequal_rows, not one.detail)
-    )
-    verdict = verdict._replace(
-        chooses_samples=not verdict.is_fault and any(one.chooses_samples for one in verdicts),
-        summed_numbers=sorted({name for one in verdicts for name in one.summed_numbers}),
-        forms=[form for one in verdicts for form in one.forms],
-        variables=[variable for one in verdicts for variable in one.variables],
-        draws_globally=any(one.draws_globally for one in verdicts),
-        obstacle=next((one.obstacle for one in verdicts if one.obstacle), ""),
-        has_joined=any(one.has_joined for one in verdicts),
-    )
-    return PartsVerdict(Relation.FAILURE, failure) if failure and verdict.relation is Relation.UNKNOWN else verdict
 
 
 def has_own_layers(module: nn.Module) -> bool:
@@ -320,50 +417,76 @@ def describe_late_fault(job: JobPlan, facts: StepFacts, verdict: PartsVerdict) -
     """Return why batches are computed whole after a trial during the training, and the cure."""
     if verdict.may_be_collation and not job.loss_rule.reads_form and verdict.relation is not Relation.RANDOM_COLLATION:
         return "collate_fn or the model has begun to relate the samples of a batch: try --collate-whole"
-    return _describe_fault(_Gathering(job, [facts], []), verdict, _name_cure(job, facts, []))
+    sees_batch = _Gathering(job, [facts], []).sees_batch
+    return describe_fault(job, facts, verdict, sees_batch, name_cure(job, facts, []))
 
 
 def _conclude(
     gathering: _Gathering, verdict: PartsVerdict, collates_whole: bool, state: SavedState, warns: bool
 ) -> JobPlan:
-    """Return the job that follows from the `verdict`; warn or raise if its parts do not give the batch's result."""
+    """Return the job that follows from the `verdict`; warn or raise if the parts do not give the batch's result."""
     job, steps, findings = gathering
-    cure = _name_cure(job, steps[0], findings, is_optional=job.loss_rule.decision == "part")
-    if Observer.current and (any(found.obstacle for found in findings) or not _can_defer(job, steps[0])):
+    cure = name_cure(job, steps[0], findings, is_optional=job.loss_rule.decision == "part")
+    if Observer.current and (any(found.obstacle for found in findings) or not can_defer(job, steps[0])):
         Observer.current.see_obstacles(Feature.GATHER_LOSS, [cure])
-    is_untried = verdict.relation is Relation.UNKNOWN and verdict.detail not in ("", SINGLE_SAMPLE)
-    may_divide = is_vouched_for(job, steps[0]) or job.loss_rule.weighs_terms  # which get a trial in the first step
-    is_whole = (verdict.is_fault or (is_untried and not may_divide)) and _can_compute_whole(job, state)
-    if warns and is_untried and not (is_whole or job.loss_rule.weighs_terms):
+    is_whole = _must_compute_whole(gathering, verdict, state)
+    if warns and _is_untried(verdict) and not (is_whole or job.loss_rule.weighs_terms):
         LOG.info("nnlo cannot compare a batch with its parts, and takes their mean: %s", verdict.detail)
-    if _divides(job):
-        reason = _describe_fault(gathering, verdict, cure) if is_whole else ""
-        if is_whole and _accumulates(job):
-            reason += "; until then, micro-batches change the result too"
-        division = Division(verdict.relation is Relation.SUM, collates_whole, reason, True)
+    if divides(job):
+        reason = _explain_whole_batches(gathering, verdict, cure) if is_whole else ""
+        division = Division(verdict.relation is Relation.SUM, collates_whole, reason, is_tried=True)
         job = _divide(gathering, job.division or division)
-    has_batch = gathering.sees_batch or job.loss_rule.adds_parts or (bool(job.whole_reason) and not _accumulates(job))
-    if gathering.failure_on_part and not (has_batch or _pools_norms(job, state)):
+    _refuse_wrong_parts(job, gathering, state)
+    if warns and _trains_other_loss(job, gathering, verdict, is_whole):
+        warn_of_no_mean(cure)
+    return job
+
+
+def _is_untried(verdict: PartsVerdict) -> bool:
+    """Return whether a trial was needed, but could not tell."""
+    return verdict.relation is Relation.UNKNOWN and verdict.detail not in ("", SINGLE_SAMPLE)
+
+
+def _must_compute_whole(gathering: _Gathering, verdict: PartsVerdict, state: SavedState) -> bool:
+    """Return whether one worker is to compute each batch, since its parts give another result or may do so."""
+    job = gathering.job
+    # A loss whose terms are weighed gets its trial in the first step.
+    may_divide_untried = is_vouched_for(job, gathering.steps[0]) or job.loss_rule.weighs_terms
+    is_unsafe = verdict.is_fault or (_is_untried(verdict) and not may_divide_untried)
+    return is_unsafe and can_compute_whole(job, state)
+
+
+def _explain_whole_batches(gathering: _Gathering, verdict: PartsVerdict, loss_cure: str) -> str:
+    """Return the `whole_reason` of a job whose trial has failed."""
+    reason = describe_fault(gathering.job, gathering.steps[0], verdict, gathering.sees_batch, loss_cure)
+    if accumulates(gathering.job):
+        reason += "; until then, micro-batches change the result too"
+    return reason
+
+
+def _refuse_wrong_parts(job: JobPlan, gathering: _Gathering, state: SavedState) -> None:
+    """Raise OptionsError if `job` would run a step that fails on a part, or would average a loss that is a sum."""
+    has_batch = gathering.sees_batch or job.loss_rule.adds_parts or (bool(job.whole_reason) and not accumulates(job))
+    if gathering.failure_on_part and not (has_batch or pools_norms(job, state)):
         raise OptionsError(gathering.failure_on_part)
     if not (has_batch and (job.step_batches == 1 or job.data.is_full_batch)):
         is_sum = job.loss.reduction is LossReduction.SUM
-        check_facts(job, {SUMMED_LOSS: is_sum, AVERAGING: _averages(job), "loss": job.loss.name})
-    is_no_mean = verdict.is_no_mean
+        check_facts(job, {SUMMED_LOSS: is_sum, AVERAGING: averages(job), "loss": job.loss.name})
+
+
+def _trains_other_loss(job: JobPlan, gathering: _Gathering, verdict: PartsVerdict, is_whole: bool) -> bool:
+    """Return whether `job` averages losses that are no means, and so does not train the loss of the global batch."""
     has_several_means = job.loss.reduction is LossReduction.SEVERAL_MEANS
-    if job.step_batches > 1 and not job.data.is_full_batch:  # to gather, add or compute whole cures only one batch
-        is_no_mean |= has_several_means or any(found.is_no_mean for found in findings)
-    else:
-        is_no_mean |= has_several_means and not (gathering.sees_batch or _divides(job))
-        is_no_mean &= not (is_whole or job.loss_rule.adds_parts)
-    if warns and is_no_mean:
-        fault = "so nnlo trains the mean of the batches' losses, not that of the global batch"
-        LOG.warning("the loss is not a mean over samples, %s: %s; %s", fault, cure or _IN_FORWARD, _FOR_MASKS)
-    return job
+    if has_several_batches(job):  # to gather, add or compute whole cures only one batch
+        return verdict.is_no_mean or has_several_means or any(found.is_no_mean for found in gathering.findings)
+    if is_whole or job.loss_rule.adds_parts:
+        return False
+    return verdict.is_no_mean or (has_several_means and not (gathering.sees_batch or divides(job)))
 
 
 def is_vouched_for(job: JobPlan, facts: StepFacts) -> bool:
     """Return whether batches may be divided although no trial could be made."""
-    is_known = _can_defer(job, facts) and job.loss.reduction in (LossReduction.MEAN, LossReduction.SUM)
+    is_known = can_defer(job, facts) and job.loss.reduction in (LossReduction.MEAN, LossReduction.SUM)
     is_given = job.loss.step.weight is BatchWeight.GIVEN
     return is_known or is_given or job.loss_rule.gathers or job.loss_rule.calls_gather
 
@@ -372,7 +495,7 @@ def _divide(gathering: _Gathering, division: Division) -> JobPlan:
     """Return the job that treats the parts of its batches as `division` says. A known sum is added in any case."""
     job = gathering.job
     rule = job.loss_rule
-    is_known_sum = job.loss.reduction is LossReduction.SUM and _can_defer(job, gathering.steps[0])
+    is_known_sum = job.loss.reduction is LossReduction.SUM and can_defer(job, gathering.steps[0])
     if division.adds_parts or (is_known_sum and not gathering.sees_batch):
         rule = replace(rule, most_bytes=math.inf, adds_parts=True, summary="the losses of the parts are added")
         job = job.with_step(adds_parts=True)
@@ -380,82 +503,6 @@ def _divide(gathering: _Gathering, division: Division) -> JobPlan:
         rule = replace(rule, summary="; ".join(filter(None, ["each batch is collated whole", rule.summary])))
     job = job.add(division=division, loss_rule=rule)
     return job.add(whole_reason=compute_whole(job, division.whole_reason)) if division.whole_reason else job
-
-
-def _describe_fault(gathering: _Gathering, verdict: PartsVerdict, loss_cure: str) -> str:
-    """Return why batches are computed whole, and the cure."""
-    job, steps, _ = gathering
-    if verdict.relation is Relation.UNKNOWN:
-        return (
-            f"nnlo cannot compare a batch with its parts ({verdict.detail}): if the loss is a mean over samples, give "
-            "--no-gather-loss (gather_loss=False)"
-        )
-    if verdict.relation is Relation.PADDING:
-        return f"the step fails on a part of a batch that is collated whole ({verdict.detail}): {_FOR_PADDING}"
-    if verdict.relation is Relation.FAILURE:
-        cure = f"; {_FOR_PADDING}" if job.collates_whole else ""
-        return f"the step fails on a part of a batch ({verdict.detail}): let it take any number of samples{cure}"
-    if verdict.relation is Relation.RANDOM_COLLATION:
-        return "collate_fn draws random numbers: draw them in the dataset's __getitem__"
-    if verdict.relation is Relation.ITERATOR:
-        return (
-            f"the iterator {verdict.detail} keeps nnlo from comparing a batch with its parts: put its items into the "
-            "batches, or give --no-gather-loss if the loss is a mean over samples"
-        )
-    if verdict.relation is Relation.VARIABLE:
-        kind = "variable" if verdict.detail.startswith(("step.", "loss.")) else "attribute"
-        return (
-            f"the {kind} '{verdict.detail}' depends on which samples are computed together: compute it from "
-            "nnlo.gather(x), or register it as a buffer if the workers' mean is right"
-        )
-    if verdict.relation is Relation.BUFFER and is_of_loss(verdict.detail):
-        cure = loss_cure or _IN_FORWARD
-        return f"the buffer '{verdict.detail}' depends on which samples are computed together: {cure}"
-    if verdict.relation is Relation.BUFFER:
-        return (
-            f"the model's buffer '{verdict.detail}' depends on which samples are computed together: {_IN_FORWARD}, or "
-            "derive a layer that calls F.batch_norm from torch's BatchNorm"
-        )
-    if verdict.relation is Relation.LOSS and verdict.detail:
-        return verdict.detail
-    if verdict.has_unequal_rows:
-        return f"the outputs of the parts differ in more than their first axis, and cannot be gathered: {FOR_TOKENS}"
-    is_loss_right = gathering.sees_batch or (_can_defer(job, steps[0]) and job.loss.reduction is LossReduction.MEAN)
-    cure = f"{loss_cure}; {_FOR_MASKS}" if loss_cure and not is_loss_right else _IN_FORWARD
-    if job.loss.step.reduction is not None and is_loss_right:  # of Keras
-        cure = _IN_LAYER
-    if verdict.may_be_collation and job.config.sample_sizes is not None:  # which rules out collating whole
-        cure = f"if the model depends on its padding, mask the padding or drop sample_sizes; if not, {cure}"
-    if verdict.relation is Relation.GRADIENT:
-        is_manual = isinstance(job.loss.step.training, TrialStep)
-        clip = "call nnlo.average_gradients(optimizer) first" if is_manual else "give clip_norm or clip_value instead"
-        return (
-            f"the gradient of {verdict.detail} is not the mean over a batch's parts: if a hook or the step clips it, "
-            f"{clip}; otherwise, {cure}"
-        )
-    subject = "the model" if is_loss_right else "the loss or the model"
-    return f"{subject} relates the samples of a batch to each other: {cure}"
-
-
-def _divides(job: JobPlan) -> bool:
-    """Return whether batches have parts, for ranks or as micro-batches, that are to give the batch's result."""
-    return job.divides_batches and not job.data.is_full_batch and (job.batch_parts > 1 or _accumulates(job))
-
-
-def _can_compute_whole(job: JobPlan, state: SavedState) -> bool:
-    """Return whether one worker alone would compute anything else. Whole micro-batches are the same on any worker."""
-    has_whole_ones = job.config.ranks.fixed_micro_batches or find_whole_micro_batch(job, state.module)
-    return _divides(job) and job.batch_parts > 1 and not has_whole_ones
-
-
-def _pools_norms(job: JobPlan, state: SavedState) -> bool:
-    """Return whether BatchNorm gets the rows of all workers. The probe of a part then fails on one row for nothing."""
-    is_wanted = job.sync_batchnorm is not False and _can_compute_whole(job, state)
-    return is_wanted and bool(list_norms(state.module, includes_plain=True))
-
-
-def _can_collate_whole(job: JobPlan) -> bool:
-    return _divides(job) and job.config.sample_sizes is None and not job.config.ranks.fixed_micro_batches
 
 
 def plan_joining(job: JobPlan, steps: Sequence[StepFacts], calls_gather: bool) -> JobPlan:
@@ -469,31 +516,14 @@ def plan_joining(job: JobPlan, steps: Sequence[StepFacts], calls_gather: bool) -
 
 def needs_whole_batch(job: JobPlan, steps: Sequence[StepFacts], calls_gather: bool) -> bool:
     """Return whether the loss of a batch may differ from the mean over the losses of its parts."""
-    is_mean = job.loss.reduction is LossReduction.MEAN or not all(_can_defer(job, step) for step in steps)
+    is_mean = job.loss.reduction is LossReduction.MEAN or not all(can_defer(job, step) for step in steps)
     is_mean &= job.loss.step.reduction is None  # a mean of Keras may be masked
     return calls_gather or not is_mean
 
 
-def _can_defer(job: JobPlan, facts: StepFacts) -> bool:
-    """Return whether nnlo computes the loss from outputs and labels, and so can gather these before the loss."""
-    return not facts.gives_loss or job.loss.step.reduction is not None
-
-
-def _may_need_batch(job: JobPlan, facts: StepFacts) -> bool:
-    """Return whether gathering may be needed: the batch is split, and nnlo computes a loss that is no known mean."""
-    is_cut = job.data.is_full_batch or job.batch_parts > 1 or _accumulates(job)
-    return is_cut and _can_defer(job, facts) and job.loss.reduction is not LossReduction.MEAN
-
-
-def _can_read_one_batch(job: JobPlan) -> bool:
-    """Return False only if the job has `--batch all`, and its data cannot be loaded as a single global batch."""
-    has_own_samples = job.data_split is not None and job.data_split.name != "shared"
-    return not (job.data.is_full_batch and (job.data.makes_batches or has_own_samples))
-
-
 def _inspect_loss(job: JobPlan, state: SavedState, data: TrainingDataPlan, facts: StepFacts) -> LossFindings:
     """Return what this worker can tell about gathering before the trial."""
-    if not (_may_need_batch(job, facts) and _can_read_one_batch(job)):
+    if not (may_need_batch(job, facts) and can_read_one_batch(job)):
         return LossFindings()
     module = state.module
     doubt = "" if facts.has_sample_rows else "the outputs or labels are not tensors with a row for each sample"
@@ -519,69 +549,59 @@ def _inspect_loss(job: JobPlan, state: SavedState, data: TrainingDataPlan, facts
 def _decide(
     job: JobPlan, data: TrainingDataPlan, steps: Sequence[StepFacts], findings: Sequence[LossFindings], warns: bool
 ) -> LossRule:
-    """Return the `LossRule` that follows from all workers' trials. Raises OptionsError if it cannot be kept."""
-    wanted = job.gather_loss
-    calls_gather = any(step.calls_gather for step in steps)
-    rule = LossRule(calls_gather=calls_gather and (job.batch_parts > 1 or job.data.is_full_batch or _accumulates(job)))
-    is_gathered = any(found.gathers_itself for found in findings)
-    needs_batch = all(_may_need_batch(job, step) for step in steps)
-    samples = count_global_batch(job, data)
-    nbytes = samples * max(found.output_bytes for found in findings)
-    if not (needs_batch and _can_read_one_batch(job)) or (is_gathered and wanted is not False):
-        if wanted and not calls_gather:
-            _check_idle_option(job, steps[0], warns)
-    elif reason := _find_reason_to_stay_local(job, samples, steps[0], findings):
-        part = "micro-batch" if job.data.is_full_batch or _accumulates(job) else "part"
-        summary = f"the loss gets each {part}: {reason}"
-        rule = replace(rule, summary=summary, decision="part")
-    else:
-        most_bytes = math.inf if wanted or nbytes > _MOST_BYTES else 2 * _MOST_BYTES  # with the labels
-        summary = "the loss gets the global batch"
-        if nbytes >= _COSTLY_BYTES and not wanted:
-            summary += f", with {format_size(nbytes)} of outputs: {FOR_MEAN}"
-        rule = LossRule(most_bytes, bool(wanted), calls_gather, summary, "batch")
-    side = next((found.padded_side for found in findings if found.padded_side), "")
-    # Parts of unequal length are padded, unless the output before a sample's first token meets its first label.
-    if side and not (side == "start" and steps[0].pairing == Pairing.NEXT):
-        compared = tuple((output, labels) for output, labels in steps[0].compared_inputs)
-        rule = replace(rule, ignored_label=steps[0].ignored_label, compared_inputs=compared)
-        rule = replace(rule, pads_at_start=side == "start")
+    """Return the `LossRule` that follows from all workers' findings. Raises OptionsError if it cannot be kept."""
+    rule = _choose_loss_input(job, count_global_batch(job, data), steps, findings, warns)
+    rule = _with_padding(rule, steps[0], findings)
     rule = replace(rule, has_sample_sizes=job.config.sample_sizes is not None)
-    if rule.calls_gather and not _can_read_one_batch(job):
+    if rule.calls_gather and not can_read_one_batch(job):
         raise OptionsError(
             "nnlo.gather() cannot join the micro-batches of --batch all from a stream or with --data-split: "
-            f"{', and '.join(filter(None, [_advise_splitting(job), 'give a batch size']))}"
+            f"{', and '.join(filter(None, [advise_splitting(job), 'give a batch size']))}"
         )
     return rule
 
 
-def _name_cure(job: JobPlan, facts: StepFacts, findings: Sequence[LossFindings], is_optional: bool = False) -> str:
-    """Return advice on how to give the loss the global batch; `is_optional` if nnlo itself chose not to gather."""
-    cures = ["drop --sync-every, and raise the batch size"] if job.algorithm.sync_every > 1 else []
-    averages_teams = job.has_teams and job.step_batches > job.algorithm.sync_every
-    if not _can_read_one_batch(job):
-        cures = [*filter(None, [_advise_splitting(job)]), "give the number of samples as the batch size"]
-    elif not (job.divides_batches or job.data.is_full_batch or job.topology.workers == 1) or averages_teams:
-        cures.append(job.splitting_advice)
-    if job.loss.step.reduction is LossReduction.MEAN:  # of Keras, so only an added term can be at fault
-        cures.append(_IN_LAYER)
-    elif not (_can_defer(job, facts) or job.loss.step.training):  # a torch model computes the loss
-        cures.append(f"in a step, {_GATHER_IN_STEP}, {_GATHER_INPUTS}")
-    elif not _can_defer(job, facts):
-        cures.append(f"in a step, {_GATHER_IN_STEP}")
-    elif any(found.needs_whole_collation for found in findings) and job.config.sample_sizes is None:
-        cures.append("give --collate-whole (collate_whole=True)")
-    elif any(found.obstacle for found in findings) and facts.has_single_value:
-        cures.append("return an output of the shape (1,), such as a temperature, as a scalar, by .squeeze()")
-    elif any(found.obstacle for found in findings):
-        cures.append(f"give the loss only tensors with a row for each sample, or in a step, {_GATHER_IN_STEP}")
-    elif is_optional:
-        cures.append("give --gather-loss (gather_loss=True)")
-    return ", and ".join(cures)
+def _choose_loss_input(
+    job: JobPlan, samples: int, steps: Sequence[StepFacts], findings: Sequence[LossFindings], warns: bool
+) -> LossRule:
+    """Return a rule that says whether the loss gets each part, or the global batch of so many `samples`."""
+    calls_gather = any(step.calls_gather for step in steps)
+    local_rule = LossRule(calls_gather=calls_gather and is_cut(job))
+    if not _may_gather_for_loss(job, steps, findings):
+        if job.gather_loss and not calls_gather:
+            _check_idle_option(job, steps[0], warns)
+        return local_rule
+    if reason := _find_reason_to_stay_local(job, samples, steps[0], findings):
+        part = "micro-batch" if job.data.is_full_batch or accumulates(job) else "part"
+        return replace(local_rule, summary=f"the loss gets each {part}: {reason}", decision="part")
+    nbytes = samples * max(found.output_bytes for found in findings)
+    return _make_gathering_rule(nbytes, bool(job.gather_loss), calls_gather)
 
 
-def _advise_splitting(job: JobPlan) -> str:
-    return "" if job.config.ranks.split_batches else job.splitting_advice
+def _may_gather_for_loss(job: JobPlan, steps: Sequence[StepFacts], findings: Sequence[LossFindings]) -> bool:
+    """Return whether the loss may need a global batch that can be read, and that the model does not gather itself."""
+    needs_batch = all(may_need_batch(job, step) for step in steps)
+    is_gathered_by_user = any(found.gathers_itself for found in findings) and job.gather_loss is not False
+    return needs_batch and can_read_one_batch(job) and not is_gathered_by_user
+
+
+def _make_gathering_rule(output_bytes: float, is_required: bool, calls_gather: bool) -> LossRule:
+    """Return the rule by which the loss gets the global batch; `is_required` if the user has asked for that."""
+    most_bytes = math.inf if is_required or output_bytes > _MOST_BYTES else 2 * _MOST_BYTES  # with the labels
+    summary = "the loss gets the global batch"
+    if output_bytes >= _COSTLY_BYTES and not is_required:
+        summary += f", with {format_size(output_bytes)} of outputs: {FOR_MEAN}"
+    return LossRule(most_bytes, is_required, calls_gather, summary, "batch")
+
+
+def _with_padding(rule: LossRule, facts: StepFacts, findings: Sequence[LossFindings]) -> LossRule:
+    """Return `rule` with how parts of unequal length are padded, if a worker has found padded labels."""
+    side = next((found.padded_side for found in findings if found.padded_side), "")
+    # With padding at the start, the output before a sample's first token would meet its first label.
+    if not side or (side == "start" and facts.pairing == Pairing.NEXT):
+        return rule
+    compared = tuple((output, labels) for output, labels in facts.compared_inputs)
+    return replace(rule, ignored_label=facts.ignored_label, compared_inputs=compared, pads_at_start=side == "start")
 
 
 def _find_reason_to_stay_local(job: JobPlan, samples: int, facts: StepFacts, findings: Sequence[LossFindings]) -> str:
@@ -592,7 +612,7 @@ def _find_reason_to_stay_local(job: JobPlan, samples: int, facts: StepFacts, fin
     wanted = job.gather_loss
     obstacle = next((found.obstacle for found in findings if found.obstacle), "")
     if wanted and obstacle:
-        raise OptionsError(f"--gather-loss: loss '{job.loss.name}': {obstacle}: {_name_cure(job, facts, findings)}")
+        raise OptionsError(f"--gather-loss: loss '{job.loss.name}': {obstacle}: {name_cure(job, facts, findings)}")
     if wanted is not None:
         return "" if wanted else "as asked for"
     outputs = samples * max(found.output_bytes for found in findings)
@@ -610,20 +630,12 @@ def _find_reason_to_stay_local(job: JobPlan, samples: int, facts: StepFacts, fin
 
 def _check_idle_option(job: JobPlan, facts: StepFacts, warns: bool) -> None:
     """For a loss that is not gathered, raise OptionsError if `--gather-loss` cannot work, or warn if it is needless."""
-    if not _can_defer(job, facts):
-        raise OptionsError(f"--gather-loss: the step or the model computes the loss: drop it, and {_GATHER_IN_STEP}")
-    if not _can_read_one_batch(job):
+    if not can_defer(job, facts):
+        raise OptionsError(f"--gather-loss: the step or the model computes the loss: drop it, and {GATHER_IN_STEP}")
+    if not can_read_one_batch(job):
         raise OptionsError("--gather-loss cannot read these data as one batch for --batch all: give a batch size")
     if warns and job.loss.reduction is LossReduction.MEAN:
         LOG.warning("--gather-loss has no effect, since loss '%s' is a mean over samples: drop it", job.loss.name)
-
-
-def _averages(job: JobPlan) -> bool:
-    return job.averages_batches or job.batch_parts > 1 or _accumulates(job)
-
-
-def _accumulates(job: JobPlan) -> bool:
-    return job.loss.step.micro_batching is not None
 
 
 def read_as_one_batch(job: JobPlan, samples: int) -> JobPlan:
@@ -639,8 +651,8 @@ def read_as_one_batch(job: JobPlan, samples: int) -> JobPlan:
     data = enlarge(job.data)
     if job.val_data is job.data:
         return job.add(data=data, val_data=data)
-    is_cut = job.val_data.is_full_batch and not job.val_data.makes_batches
-    return job.add(data=data, val_data=enlarge(job.val_data) if is_cut else job.val_data)
+    is_val_cut = job.val_data.is_full_batch and not job.val_data.makes_batches
+    return job.add(data=data, val_data=enlarge(job.val_data) if is_val_cut else job.val_data)
 
 
 def pauses_for_gathers(job: JobPlan, plan: ExchangePlan) -> bool:

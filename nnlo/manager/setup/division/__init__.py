@@ -6,5 +6,6 @@
 - `replay.py` stands in for the other workers, so that a worker runs the parts one after the other, without a message.
 - `comparison.py` tells a true difference from rounding and noise.
 - `trial.py` leads through these steps, and returns a `PartsVerdict`. `manager/setup/loss_rule.py` acts on it.
-- `late.py` repeats the trial during the training, and `variables.py` lets a step be run once more after it.
+- `conditions.py` and `advice.py` have the conditions by which it decides, and what it then tells the user.
+- `late.py` repeats the trial during the training.
 """
