@@ -94,109 +94,177 @@ async def run_rank_zero(
             tracking = TrackingCallback(job, history, context.provenance, reporting.files, rate)
             stack.enter_context(closing(tracking))
             reporting = replace(reporting, callbacks=[*reporting.callbacks, tracking])
-        await _train(transport, job, context, state, reporting, history)
+        await _RankZeroTraining(transport, job, context, state, reporting, history).run()
     record_late_warnings(reporting.files, history, state.warnings)
 
 
-async def _train(
-    transport: Transport, job: JobPlan, context: RankContext, state: RunState, reporting: Reporting, history: History
-) -> None:
-    files = reporting.files
-    log = RunLogger(job, history, transport.job_ranks)
-    aliases = history.get("metric_aliases", ())
-    make_progress = partial(find_parts(context).progress, aliases=aliases, has_staleness=job.has_staleness)
-    progress = [make_progress(job.epochs, context.train_data.samples)] if job.config.verbose else []
-    _warn_of_hazards(job, context, history)
-    log_separate_states(job)
-    callbacks = CallbackList([*reporting.callbacks, log, *progress])
-    coordinator = make_coordinator(job, context, Observers(callbacks, state, history))
-    model = coordinator.validation.model.module
-    for trainer in list_stand_ins(model):
-        trainer.locate = partial(_locate_callbacks, coordinator, context.train_data)
-    # The callbacks' model gets the weights only at sync points, unless training updates it in place. A custom loop in
-    # mode allreduce does so, and leaves the parameters out of the layout.
-    if context.layout.numel and not coordinator.validation.validates_centre:
-        callbacks.older_weights = OlderWeights(model, f"evaluate and predict {job.kind.where_to_evaluate}")
-    state.model = model
-    state.span_trace = transport.trace
-    state.recorder = coordinator.recorder
-    state.restored = context.restored is not None
-    state.controller = coordinator.controller
-    best = next((callback for callback in reporting.callbacks if isinstance(callback, BestWeightsRestorer)), None)
-    if best:
-        best.select_tensors(model, context.layout)
-        if job.splits_batches or transport.shares_process:  # else this model misses late changes until the end
-            best.watch_frozen(model, context.local_state.list_constants())
-    with coordinator.controller.follow_callbacks():
-        callbacks.on_train_begin({})
-        if context.restored is not None:
-            if best:
-                best.resume(context.restored.record.callbacks, context.restored.num_epochs > 0)
-            _restore_callbacks(context.restored, reporting.callbacks, state)
-        coordinator.restore_control(after_epoch_begin=False)
-        coordinator.checkpointer.check()
-        first_epoch = context.restored.num_epochs if context.restored else 0
-        callbacks.on_epoch_begin(first_epoch, {})
-        coordinator.restore_control(after_epoch_begin=True)
-        review_old_scores(coordinator, context, reporting.callbacks)
-    if files is not None:
-        files.written = ()
-    guard = state.guard
-    with record_failure(files, history, coordinator, guard, state.warnings), guard.follow(coordinator):
-        await coordinator.run()
-        guard.verify()
-        coordinator.failure = coordinator.failure or (None if job.kind.is_loop else _untrained_error(history))
-        failure = coordinator.failure
-        coordinator.failure = failure or _describe_exit(coordinator.exit_code)
-        is_exit = coordinator.failure is not failure
-        _record_outcome(coordinator, state, history)
-        restore_best = None
-        # Not after a preemption or a lost rank, from which a restart goes on.
+class _RankZeroTraining:
+    """One training on rank 0: the coordinator, the callbacks that it calls, and the callbacks' model."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        job: JobPlan,
+        context: RankContext,
+        state: RunState,
+        reporting: Reporting,
+        history: History,
+    ) -> None:
+        self._transport = transport
+        self._job = job
+        self._context = context
+        self._state = state
+        self._reporting = reporting
+        self._history = history
+        self._log = RunLogger(job, history, transport.job_ranks)
+        aliases = history.get("metric_aliases", ())
+        make_progress = partial(find_parts(context).progress, aliases=aliases, has_staleness=job.has_staleness)
+        progress = [make_progress(job.epochs, context.train_data.samples)] if job.config.verbose else []
+        _warn_of_hazards(job, context, history)
+        log_separate_states(job)
+        self._callbacks = CallbackList([*reporting.callbacks, self._log, *progress])
+        self._coordinator = make_coordinator(job, context, Observers(self._callbacks, state, history))
+        self._model = self._coordinator.validation.model.module
+        restorers = [callback for callback in reporting.callbacks if isinstance(callback, BestWeightsRestorer)]
+        self._best = restorers[0] if restorers else None
+
+    async def run(self) -> None:
+        """Train and write the results. A failure of either is raised on every rank."""
+        coordinator, state, history = self._coordinator, self._state, self._history
+        files = self._reporting.files
+        self._connect_callbacks()
+        self._begin_callbacks()
+        if files is not None:
+            files.written = ()
+
+        guard = state.guard
+        with record_failure(files, history, coordinator, guard, state.warnings), guard.follow(coordinator):
+            await coordinator.run()
+            guard.verify()
+            is_script_exit = self._settle_failure()
+            _record_outcome(coordinator, state, history)
+            write_error = await self._save_results()
+            if error := coordinator.failure or write_error:
+                guard.report(**describe_ending(error))
+            else:
+                guard.report(state=history["outcome"], exit_code=None if coordinator.unseen_outcome else 0)
+
+        self._hand_back_state()
+        if coordinator.failure is None and not self._job.config.is_trial:
+            self._announce_time_spent()
+        self._log.log_written(files.written if files else ())
+        # An exiting script has its own exception, and may still need the other workers for a file of its own.
+        await raise_on_all(self._transport, write_error if is_script_exit else coordinator.failure or write_error)
+        state.recorder = None
+
+    def _connect_callbacks(self) -> None:
+        """Give the callbacks access to the model and to the coordinator's records and controls."""
+        job, context, coordinator, model = self._job, self._context, self._coordinator, self._model
+        for trainer in list_stand_ins(model):
+            trainer.locate = partial(_locate_callbacks, coordinator, context.train_data)
+        # The callbacks' model gets the weights only at sync points, unless training updates it in place. A custom loop
+        # in mode allreduce updates it in place, and leaves the parameters out of the layout.
+        if context.layout.numel and not coordinator.validation.validates_centre:
+            self._callbacks.older_weights = OlderWeights(model, f"evaluate and predict {job.kind.where_to_evaluate}")
+        state = self._state
+        state.model = model
+        state.span_trace = self._transport.trace
+        state.recorder = coordinator.recorder
+        state.restored = context.restored is not None
+        state.controller = coordinator.controller
+        if self._best:
+            self._best.select_tensors(model, context.layout)
+            # In other jobs, rank 0's model misses late changes until the end.
+            if job.splits_batches or self._transport.shares_process:
+                self._best.watch_frozen(model, context.local_state.list_constants())
+
+    def _begin_callbacks(self) -> None:
+        """Call the hooks that begin the training and its first epoch. A resume restores the callbacks in between."""
+        coordinator, restored = self._coordinator, self._context.restored
+        with coordinator.controller.follow_callbacks():
+            self._callbacks.on_train_begin({})
+            if restored is not None:
+                if self._best:
+                    self._best.resume(restored.record.callbacks, restored.num_epochs > 0)
+                _restore_callbacks(restored, self._reporting.callbacks, self._state)
+            coordinator.restore_control(after_epoch_begin=False)
+            coordinator.checkpointer.check()
+            first_epoch = restored.num_epochs if restored else 0
+            self._callbacks.on_epoch_begin(first_epoch, {})
+            coordinator.restore_control(after_epoch_begin=True)
+            review_old_scores(coordinator, self._context, self._reporting.callbacks)
+
+    def _settle_failure(self) -> bool:
+        """Fail the run if `fit` has trained nothing, or a script has exited with a code. Returns True for the exit."""
+        coordinator = self._coordinator
+        if not (coordinator.failure or self._job.kind.is_loop):
+            coordinator.failure = _untrained_error(self._history)
+        if coordinator.failure:
+            return False
+        coordinator.failure = _describe_exit(coordinator.exit_code)
+        return coordinator.failure is not None
+
+    async def _save_results(self) -> DataError | None:
+        """Give the model its final weights, and write all files. Returns the error if a file could not be written."""
+        transport, context, coordinator, history = self._transport, self._context, self._coordinator, self._history
+        files, best = self._reporting.files, self._best
+        # Only a TrainingError itself counts: after a preemption or a lost rank, a restart continues the training.
         rescues_best = bool(best and best.state_dict()) and type(coordinator.failure) is TrainingError
         has_weights = coordinator.failure is None or rescues_best
+        restore_best = None
         if best and has_weights:
-            restore_best = partial(best.restore, model, history)
+            restore_best = partial(best.restore, self._model, history)
             restore_best()
-        folder = job.config.checkpoints.checkpoint
-        last = coordinator.checkpointer.newest
-        changes = None
-        if state.keeps_result and last and not (coordinator.failure or coordinator.checkpointer.fault):
-            changes = watch_all_tensors(model, context.layout)
-        writer = ResultWriter(files, job, context, model, reporting.exports) if files is not None else None
+        add_result_to_checkpoint = self._watch_result()
+
+        writer = None
+        if files is not None:
+            writer = ResultWriter(files, self._job, context, self._model, self._reporting.exports)
         weights_writer = writer if has_weights else None
         weights_error = await _complete_weights(transport, context.local_state, weights_writer, restore_best)
         if rescues_best:
             coordinator.failure = TrainingError(f"{coordinator.failure}; {_locate_best(history, files, weights_error)}")
+        warnings = self._state.warnings
         write_error = await _write_results(
-            transport, coordinator, weights_error, writer, reporting, callbacks, history, state.warnings
+            transport, coordinator, weights_error, writer, self._reporting, self._callbacks, history, warnings
         )
-        if changes and folder and last:
-            save_result(folder / last, changes, history)
-        if error := coordinator.failure or write_error:
-            guard.report(**describe_ending(error))
-        else:
-            guard.report(state=history["outcome"], exit_code=None if coordinator.unseen_outcome else 0)
-    keep_trained_state(job, context, transport.id)
-    if job.instances:
-        job.instances.keep_control(coordinator.controller.state_dict())
-    if state.to_test:
-        attributes = coordinator.controller.attributes
-        has_changes = bool(attributes.changes) or attributes.has_unsent_changes
-        state.to_test.is_set_by_callbacks = has_changes or callbacks.may_change_result
-    state.controller = None  # it holds this rank's context, with its shared memory
-    state.span_trace = Trace()
-    if coordinator.failure is None and not job.config.is_trial:
-        spent = history["time_spent"]
+        if add_result_to_checkpoint:
+            add_result_to_checkpoint()
+        return write_error
+
+    def _watch_result(self) -> Callable[[], None] | None:
+        """Begin to track changes to the model, if the last checkpoint is to keep the result of the training.
+
+        Returns the function that adds these changes and the final history to the checkpoint; else None.
+        """
+        checkpointer = self._coordinator.checkpointer
+        folder, last = self._job.config.checkpoints.checkpoint, checkpointer.newest
+        if not (self._state.keeps_result and last) or self._coordinator.failure or checkpointer.fault:
+            return None
+        changes = watch_all_tensors(self._model, self._context.layout)
+        return partial(save_result, folder / last, changes, self._history) if changes and folder else None
+
+    def _hand_back_state(self) -> None:
+        """Leave the trained state for the script and for a later test, and let go of the coordinator's controls."""
+        job, state, controller = self._job, self._state, self._coordinator.controller
+        keep_trained_state(job, self._context, self._transport.id)
+        if job.instances:
+            job.instances.keep_control(controller.state_dict())
+        if state.to_test:
+            has_changes = bool(controller.attributes.changes) or controller.attributes.has_unsent_changes
+            state.to_test.is_set_by_callbacks = has_changes or self._callbacks.may_change_result
+        state.controller = None  # it holds this rank's context, with its shared memory
+        state.span_trace = Trace()
+
+    def _announce_time_spent(self) -> None:
+        """Say where the time has gone, with advice if validating or reading has taken long."""
+        job, spent = self._job, self._history["time_spent"]
         is_alone = job.topology.workers == job.topology.processes == 1
-        parts = [describe_time(spent, job.has_server, context.checkpointing, is_alone)]
-        parts.append(coordinator.validation.ranks.describe(is_validation_long(spent)))
+        parts = [describe_time(spent, job.has_server, self._context.checkpointing, is_alone)]
+        parts.append(self._coordinator.validation.ranks.describe(is_validation_long(spent)))
         if is_reading_long(spent):
-            parts.append(advise_on_reading(job, context.train_data))
+            parts.append(advise_on_reading(job, self._context.train_data))
         announce("; ".join(filter(None, parts)), job.config.verbose)
-    log.log_written(files.written if files else ())
-    # An exiting script has its own exception, and may still need the other workers for a file of its own.
-    await raise_on_all(transport, write_error if is_exit else coordinator.failure or write_error)
-    state.recorder = None
 
 
 def _locate_callbacks(coordinator: Coordinator, data: TrainingDataPlan) -> WorkerInfo:
@@ -206,7 +274,7 @@ def _locate_callbacks(coordinator: Coordinator, data: TrainingDataPlan) -> Worke
 
 
 def _warn_of_hazards(job: JobPlan, context: RankContext, history: History) -> None:
-    """Warn of settings that train badly, unless the run only repeats or continues one that has had the warning."""
+    """Warn of settings that train badly, unless the run replays or resumes a run that was warned already."""
     restored = context.restored
     if job.config.replay.replay or (restored and restored.ranks >= history["ranks"]):
         return
@@ -218,7 +286,7 @@ def _warn_of_hazards(job: JobPlan, context: RankContext, history: History) -> No
 
 
 def _restore_callbacks(restored: RestoredCheckpoint, callbacks: Sequence[Callback], state: RunState) -> None:
-    """Restore the callbacks, and a stop that one of them had requested."""
+    """Restore the callbacks, and a stop that a callback had requested before the checkpoint."""
     warn_of_fresh_starts(load_callback_states(callbacks, restored.record))
     CallbackList([callback for callback in callbacks if callback.retells]).replay_history(restored.history)
     if restored.record.is_stopping and not restored.is_over:
@@ -229,7 +297,7 @@ def _restore_callbacks(restored: RestoredCheckpoint, callbacks: Sequence[Callbac
 
 
 def _untrained_error(history: History) -> TrainingError | None:
-    """The error if there was not a single batch, none that could be read, or none with a finite gradient."""
+    """Return an error if the data had no batch, no readable batch, or no batch with a finite gradient; else None."""
     epochs = history["epochs"]
     if epochs and not epochs[-1]["samples"]:
         return TrainingError("generate_data() yielded nothing to train on: it must begin anew in each call")
@@ -245,7 +313,7 @@ def _untrained_error(history: History) -> TrainingError | None:
 
 
 def _describe_exit(code: int) -> NnloError | None:
-    """How a run has ended whose script exits with `code` within its custom loop."""
+    """Return the failure of a run whose script has exited with `code` within its custom loop; None for code 0."""
     if code == Preempted.exit_code:
         return Preempted(f"the script has exited with code {code}")
     return ScriptExit(code) if code else None
@@ -277,9 +345,9 @@ def _record_outcome(coordinator: Coordinator, state: RunState, history: History)
 async def _complete_weights(
     transport: Transport, local_state: LocalState, writer: ResultWriter | None, restore_best: Callable[[], None] | None
 ) -> WriteError | None:
-    """Add what only the workers have to the model, and write the weights; returns the error if that fails.
+    """Add the state that only the workers have to the model, and write the weights. Returns the error of the write.
 
-    They are also written before, so that no later failure can lose them.
+    The weights are also written before the workers are asked, so that a failure of a worker cannot lose them.
     """
 
     def write() -> WriteError | None:
