@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict, deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import Any, NamedTuple
@@ -84,6 +84,15 @@ class _Value(NamedTuple):
             return self.is_plain and old is not None and type(old.member.value) is type(self.member.value)
         # A path spells every key as a text, so a new key of another type, such as 3, would arrive as "3".
         return self.is_plain and (old is not None or isinstance(self.member.key, str))
+
+
+class _HookEffects(NamedTuple):
+    """What has happened while the hooks of callbacks ran."""
+
+    before: dict[str, _Value]  # the settings by path
+    after: dict[str, _Value]
+    has_run_module: bool  # whether a hook has called the model, or any other module
+    assigned: Container[tuple[int, str]]  # the assigned attributes, each as the id of its module and its name
 
 
 def _list_loss_objects(loss: Loss) -> dict[str, Any]:
@@ -208,48 +217,63 @@ class AttributeWatcher:
         with record_calls() as called, record_assignments() as assigned:
             yield
         self._last = self._list_values()
+        if self._follow_hooks(_HookEffects(before, self._last, bool(called), assigned)):
+            self._last = self._list_values()
+        self._for_validation.adopt(dict(self.changes))
+
+    def _follow_hooks(self, effects: _HookEffects) -> bool:
+        """Send, note or refuse each change that the hooks have made. Returns whether a long container was sent."""
         sent_whole: tuple[str, ...] = ()  # the starts of the paths in long containers that are sent for the first time
-        for path, new in (self._last | _list_removed(before, self._last)).items():
-            old = before.get(path)
+        for path, new in (effects.after | _list_removed(effects.before, effects.after)).items():
             if path.startswith(self._unsent + sent_whole):
                 continue
-            root = _root_of(path)
+            old = effects.before.get(path)
             # The rough comparison of a long container can miss new items.
             is_resized = old is not None and new.long_size != old.long_size
-            if root == _VALIDATION_ROOT:
+            if _root_of(path) == _VALIDATION_ROOT:
                 self.has_unsent_changes |= is_resized or new.differs_from(old)
-                continue
-            if not (new.differs_from(old) or (is_resized and self._encode_long(new, old))):
-                if was_changed(new.member.value, assigned) and is_metric(new.member.value):
-                    self._follow_metric(path, new.member.value)
-                # To assign rank 0's present value is a change too, since a worker's steps may have moved its own. If a
-                # module has run, its `forward` may have made the assignment, unless a hook has set that path before.
-                is_assigned = new.is_plain and (id(new.member.owner), new.member.key) in assigned
-                is_by_hook = not called or path in self.changes
-                if is_assigned and is_by_hook and not self._find_obstacle(root, can_send=True):
-                    self._send(path, new.state)
-                continue
-            # A hook that runs the model or reads a sample may fill their caches, and advance their counters.
-            is_cache = "._" in path or (not new.is_plain and (old is None or old.member.value is None))
-            is_cache |= f".{HOOK}" in path and not new.is_plain  # such as a list of activations
-            is_volatile = not self._volatile.isdisjoint((path, path.rpartition(".")[0]))
-            if (is_cache or is_volatile) and (called or root in _DATA_ROOTS or path not in self._last):
+            elif not (new.differs_from(old) or (is_resized and self._encode_long(new, old))):
+                self._follow_equal_value(path, new, effects)
+            elif self._is_side_effect(path, new, old, effects):
                 self._volatile.add(path)
                 self._note_unsent(path)
             elif text := self._encode_long(new, old):
                 self._send(path, text)
                 sent_whole += (f"{path}.",)
-            elif obstacle := self._find_obstacle(root, new.can_replace(old)):
-                if not (new.member.writer or _adds_record(path, before)):
-                    raise _refusal(path, obstacle)
-                self._note_unsent(path)
-                # Workers lack the logger's object at `path`, so they could not follow a later change within it either.
-                self._unsent = tuple({*self._unsent, f"{path}."})
-            elif new.can_replace(old):  # otherwise the object is shared, and the workers have the change already
-                self._send(path, new.state)
-        if sent_whole:
-            self._last = self._list_values()
-        self._for_validation.adopt(dict(self.changes))
+            else:
+                self._follow_changed_value(path, new, old, effects)
+        return bool(sent_whole)
+
+    def _follow_equal_value(self, path: str, value: _Value, effects: _HookEffects) -> None:
+        """Follow what hooks have done to a value that looks as before: they may have reset it, or assigned it anew."""
+        member = value.member
+        if was_changed(member.value, effects.assigned) and is_metric(member.value):
+            self._follow_metric(path, member.value)
+        # To assign rank 0's present value is a change too, since a worker's steps may have moved the worker's value.
+        # If a module has run, its `forward` may have made the assignment, unless a hook has set this path before.
+        is_assigned = value.is_plain and (id(member.owner), member.key) in effects.assigned
+        is_by_hook = not effects.has_run_module or path in self.changes
+        if is_assigned and is_by_hook and not self._find_obstacle(_root_of(path), can_send=True):
+            self._send(path, value.state)
+
+    def _is_side_effect(self, path: str, new: _Value, old: _Value | None, effects: _HookEffects) -> bool:
+        """Whether only a cache or a counter has changed, as when a hook runs the model or reads a sample."""
+        is_cache = "._" in path or (not new.is_plain and (old is None or old.member.value is None))
+        is_cache |= f".{HOOK}" in path and not new.is_plain  # such as a list of activations
+        is_volatile = not self._volatile.isdisjoint((path, path.rpartition(".")[0]))
+        may_be_unintended = effects.has_run_module or _root_of(path) in _DATA_ROOTS or path not in effects.after
+        return (is_cache or is_volatile) and may_be_unintended
+
+    def _follow_changed_value(self, path: str, new: _Value, old: _Value | None, effects: _HookEffects) -> None:
+        """Send a value that hooks have changed. Raises TrainingError if workers cannot follow, except in a logger."""
+        if obstacle := self._find_obstacle(_root_of(path), new.can_replace(old)):
+            if not (new.member.writer or _adds_record(path, effects.before)):
+                raise _refusal(path, obstacle)
+            self._note_unsent(path)
+            # Workers lack the logger's object at `path`, so they could not follow a later change within it either.
+            self._unsent = tuple({*self._unsent, f"{path}."})
+        elif new.can_replace(old):  # otherwise the object is shared, and the workers have the change already
+            self._send(path, new.state)
 
     def _list_values(self) -> dict[str, _Value]:
         """All settings that can be reached from the roots, by path."""

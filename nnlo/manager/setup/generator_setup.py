@@ -627,6 +627,7 @@ async def _cut_for_teams(
 
 
 def _inspect_generator(job: JobPlan, data: Data, probe: _GeneratorProbe) -> None:
+    """Fill in `probe`: read the first batch, choose how the workers share the batches, and count an epoch."""
     context = _as_worker(data)
     data.reads_files = False
     data.reads_worker = False
@@ -634,33 +635,14 @@ def _inspect_generator(job: JobPlan, data: Data, probe: _GeneratorProbe) -> None
         probe.sample = read_first_batch(data)
     if data.awaits_batch_size and probe.sample:
         data.batch_size = count_batch(probe.sample.x, probe.sample.y)
-    probe.shards_files = data.reads_files and not job.splits_batches
-    probe.in_turn = job.splits_batches or not (data.reads_files or data.shards_itself)
-    if probe.in_turn and context.was_asked and data.num_workers > 1:
-        probe.in_turn = not depends_on_worker(partial(_fingerprint_first_batch, data))
-    is_shared = probe.in_turn and data.num_workers > 1
-    compares_order = job.splits_batches or (is_shared and not data.reads_worker)
-    if is_shared and data.reads_worker and data.worker == 0:
-        LOG.warning(
-            "generate_data() of %s looks at self.worker, but each worker trains only on a shard of what it yields: if "
-            "it yields only that worker's shard already, set shards_itself = True",
-            type(data).__name__,
-        )
-    if probe.sample is None and data.reads_files and job.train_files and not data.file_names:
-        raise DataError(
-            f"worker {data.worker + 1} of {data.num_workers} has no file: list at least one file per worker, "
-            f"{job.splitting_advice}, or override load_data() instead of generate_data()"
-        )
-    if job.splits_batches and probe.sample:
+    compares_order = _choose_sharding(job, data, probe, asks_for_worker=context.was_asked)
+    if probe.sample is None:
+        _require_file(job, data)
+    elif job.splits_batches:
         _plan_parts(job, data, probe)
-        if job.config.splits_by_mode and has_own_count(data) and data.reads_files and len(job.train_files) > 1:
-            digest = OrderDigest()
-            for _ in range(_RESTARTS):  # workers with unseeded orders may begin with the same file
-                if sample := read_first_batch(data):
-                    digest.update(sample.x, sample.y)
-            probe.order = (probe.order or 0) ^ digest.value
+        _digest_restarts(job, data, probe)
         return
-    if probe.sample:
+    else:
         _require_rows(job, data, probe.sample)
     if compares_order:
         _count_epoch(data, probe, count_batch)
@@ -668,6 +650,49 @@ def _inspect_generator(job: JobPlan, data: Data, probe: _GeneratorProbe) -> None
         probe.samples = int(data.count_data())
     if job.has_teams:
         _plan_team_parts(job, data, probe)
+
+
+def _choose_sharding(job: JobPlan, data: Data, probe: _GeneratorProbe, asks_for_worker: bool) -> bool:
+    """Note in `probe` whether each worker has batches of its own, or all workers see the same batches.
+
+    `asks_for_worker` is whether the generator has called `get_worker_info()` for its first batch. Returns whether the
+    workers must have the same order of samples, and so have to compare their orders.
+    """
+    probe.shards_files = data.reads_files and not job.splits_batches
+    probe.in_turn = job.splits_batches or not (data.reads_files or data.shards_itself)
+    if probe.in_turn and asks_for_worker and data.num_workers > 1:
+        probe.in_turn = not depends_on_worker(partial(_fingerprint_first_batch, data))
+    is_shared = probe.in_turn and data.num_workers > 1
+    if is_shared and data.reads_worker and data.worker == 0:
+        LOG.warning(
+            "generate_data() of %s looks at self.worker, but each worker trains only on a shard of what it yields: if "
+            "it yields only that worker's shard already, set shards_itself = True",
+            type(data).__name__,
+        )
+    return job.splits_batches or (is_shared and not data.reads_worker)
+
+
+def _require_file(job: JobPlan, data: Data) -> None:
+    """For a generator that has yielded nothing, raise DataError if the cause is that its worker has got no file."""
+    if data.reads_files and job.train_files and not data.file_names:
+        raise DataError(
+            f"worker {data.worker + 1} of {data.num_workers} has no file: list at least one file per worker, "
+            f"{job.splitting_advice}, or override load_data() instead of generate_data()"
+        )
+
+
+def _digest_restarts(job: JobPlan, data: Data, probe: _GeneratorProbe) -> None:
+    """Add the first batches of several passes to `probe.order`, for a generator of files with its own `count_data`.
+
+    The order of such a generator is otherwise known only by its first batch, and workers with unseeded orders may
+    begin with the same file by chance.
+    """
+    if job.config.splits_by_mode and has_own_count(data) and data.reads_files and len(job.train_files) > 1:
+        digest = OrderDigest()
+        for _ in range(_RESTARTS):
+            if sample := read_first_batch(data):
+                digest.update(sample.x, sample.y)
+        probe.order = (probe.order or 0) ^ digest.value
 
 
 async def plan_generator_validation(

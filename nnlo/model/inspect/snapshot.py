@@ -149,24 +149,25 @@ class Snapshot:
         holders = [holder for _, holder in list_holders(module)]
         helpers = [holder for holder in holders if not isinstance(holder, nn.Module)]
         owners = [one for one in holders if isinstance(one, nn.Module) and not has_lazy_tensors(one, recurse=False)]
-        values = [value for holder in (*owners, *helpers) for value in list_members(holder).values()]
-        held = [value for holder in (*owners, *helpers) for value in list_attributes(holder).values()]
-        values += [
-            one for value in held for one in list_plain_tensors(value) if one is not value and one.numel() < LARGE
-        ]
-        if is_deep:
-            values = list(_iter_nested(owners))
+        values = list(_iter_nested(owners)) if is_deep else _list_held_values([*owners, *helpers])
         self.add_contents([*map(vars, (*owners, *helpers)), *(value for value in values if type(value) in MUTABLE)])
-        # TorchScript keeps its buffers outside of Python, where no dict shows one being replaced.
+        self._add_script_buffers(owners)
+        self._undo.append(partial(_restore_classes, [(owner, type(owner)) for owner in owners]))
+        self._undo.append(partial(_restore_trainable, [(one, one.requires_grad) for one in module.parameters()]))
+        self._add_plain_tensors(values, tensors)
+        return self
+
+    def _add_script_buffers(self, owners: Iterable[nn.Module]) -> None:
+        """Add which buffers TorchScript's modules have. They lie outside of Python, so no dict shows a replacement."""
         for table in map(own_buffers, owners):
             if not isinstance(table, dict):
                 self._undo += [partial(table.__setitem__, name, buffer) for name, buffer in table.items()]
-        self._undo.append(partial(_restore_classes, [(owner, type(owner)) for owner in owners]))
-        self._undo.append(partial(_restore_trainable, [(one, one.requires_grad) for one in module.parameters()]))
+
+    def _add_plain_tensors(self, values: Iterable[Any], further: Iterable[Tensor]) -> None:
+        """Add the contents of the tensors among `values` that need no gradient, and of the `further` tensors."""
         unregistered = [value for value in values if type(value) is Tensor and not value.requires_grad]
-        saved = [SavedTensor(one) for one in (*unregistered, *tensors) if not (has_escaped(one) or one.is_nested)]
+        saved = [SavedTensor(one) for one in (*unregistered, *further) if not (has_escaped(one) or one.is_nested)]
         self._undo += [partial(one.restore, is_thorough=False) for one in saved]
-        return self
 
     def add_members(self, members: Sequence[Member], module: nn.Module, strangers: Sequence[Any] = ()) -> WriteGuard:
         """Add what the step's code reaches, without the module's parts, other networks' parameters and `strangers`.
@@ -240,6 +241,14 @@ def _restore_gradient(tensor: Tensor, gradient: Tensor | None, values: Any) -> N
     tensor.grad = gradient
     if gradient is not None:
         gradient.detach().copy_(values.detach())
+
+
+def _list_held_values(holders: Sequence[Any]) -> list[Any]:
+    """The values of the holders' attributes, and the small tensors that lie in containers among these values."""
+    values = [value for holder in holders for value in list_members(holder).values()]
+    held = [value for holder in holders for value in list_attributes(holder).values()]
+    values += [one for value in held for one in list_plain_tensors(value) if one is not value and one.numel() < LARGE]
+    return values
 
 
 def _iter_nested(owners: Sequence[nn.Module]) -> Iterator[object]:

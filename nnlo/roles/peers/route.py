@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import replace
 
 from nnlo.algos import Pattern
@@ -40,43 +41,60 @@ async def choose_route(world: World, transport: Transport, job: JobPlan, context
         return context
     if wanted in ("mpi", "mpi-native"):
         return context.add(plan=replace(context.plan, route="through the host and MPI"))
-    kind = min(kinds)
-    backend = default_backend(kind)
-    obstacle = "their devices are of several types" if len(kinds) > 1 else _find_job_obstacle(world, transport, job)
-    if obstacle is None and backend is None:
-        obstacle = f"torch.distributed has no backend for {kind}"
-    if obstacle is None and job.kind.is_loop:
-        place = (job.topology.nodes[transport.rank].worker - 1, job.topology.workers)
-        if all(await all_gather_object(transport, not is_worker or has_place_in_group(*place, str(backend)))):
-            group = TorchGroup(context.device, is_borrowed=True) if is_worker else None
-            return context.add(torch_group=group, plan=replace(context.plan, route=f"by {backend}"))
+
+    backend = default_backend(min(kinds))
+    obstacle = _find_job_obstacle(world, transport, job, kinds, backend)
     if obstacle is None:
-        obstacle = await find_obstacle(transport, str(backend), context.device if is_worker else None)
+        context, obstacle = await _join_torch_group(transport, job, context, str(backend), is_worker)
     if obstacle is None:
-        workers = await transport.split(0 if is_worker else None)
-        timeout = job.config.start_timeout
-        if is_worker and not job.kind.is_loop:
-            fork_templates(job.data, job.val_data)
-        try:
-            group = await create_torch_group(
-                transport, workers, str(backend), context.device, timeout, warning=WORKERS_ADVICE.after_use
-            )
-            plan = replace(context.plan, route=f"by {backend}")
-            return context.add(torch_group=group, group_advice=WORKERS_ADVICE, plan=plan)
-        except OptionsError as error:
-            obstacle = str(error)
+        return context
     if wanted == "torch":
         await raise_on_all(transport, OptionsError(f"{FLAG} torch: {obstacle}: use {FLAG} mpi"))
-    # Virtual ranks and the trials of a search can never have the backend, so their user has nothing to correct.
-    has_choice = backend is not None and not (isinstance(world, VirtualWorld) or world.outlives_errors)
-    if has_choice and transport.rank == 0:
-        slower = f"the workers exchange through the host and MPI, which is slower than {backend}"
-        warn_once(f"{obstacle}, so {slower}: if that is meant, give {FLAG} mpi")
+    if transport.rank == 0:
+        _warn_of_slower_route(world, backend, obstacle)
     return context.add(plan=replace(context.plan, route=f"through the host and MPI ({obstacle})"))
 
 
+async def _join_torch_group(
+    transport: Transport, job: JobPlan, context: RankContext, backend: str, is_worker: bool
+) -> tuple[RankContext, str | None]:
+    """Borrow the process group of a custom loop's script, or else create a group of the workers.
+
+    Every rank calls this. Returns the context with the group and None, or the unchanged context and the obstacle.
+    """
+    plan = replace(context.plan, route=f"by {backend}")
+    if job.kind.is_loop:
+        place = (job.topology.nodes[transport.rank].worker - 1, job.topology.workers)
+        if all(await all_gather_object(transport, not is_worker or has_place_in_group(*place, backend))):
+            group = TorchGroup(context.device, is_borrowed=True) if is_worker else None
+            return context.add(torch_group=group, plan=plan), None
+
+    obstacle = await find_obstacle(transport, backend, context.device if is_worker else None)
+    if obstacle is not None:
+        return context, obstacle
+    workers = await transport.split(0 if is_worker else None)
+    timeout = job.config.start_timeout
+    if is_worker and not job.kind.is_loop:
+        fork_templates(job.data, job.val_data)
+    try:
+        group = await create_torch_group(
+            transport, workers, backend, context.device, timeout, warning=WORKERS_ADVICE.after_use
+        )
+    except OptionsError as error:
+        return context, str(error)
+    return context.add(torch_group=group, group_advice=WORKERS_ADVICE, plan=plan), None
+
+
+def _warn_of_slower_route(world: World, backend: str | None, obstacle: str) -> None:
+    # Virtual ranks and the trials of a search can never have the backend, so their user has nothing to correct.
+    if backend is None or isinstance(world, VirtualWorld) or world.outlives_errors:
+        return
+    slower = f"the workers exchange through the host and MPI, which is slower than {backend}"
+    warn_once(f"{obstacle}, so {slower}: if that is meant, give {FLAG} mpi")
+
+
 def describe_missing_overlap(transport: Transport, job: JobPlan, context: RankContext) -> str:
-    """For the first line of the log, why sums that should overlap with the backward pass do not; else empty."""
+    """Say why the all-reduce does not overlap with the backward pass, for the log; empty if it does, or need not."""
     plan = context.plan
     shares_memory = transport.hosts == 1 or transport.has_shared_memory
     if not (isinstance(job.algorithm, Allreduce) and job.topology.workers > 1 and plan.has_slow_sums(shares_memory)):
@@ -95,8 +113,15 @@ def describe_missing_overlap(transport: Transport, job: JobPlan, context: RankCo
     return f"gradients travel only after the backward pass, since {cause}" if cause else ""
 
 
-def _find_job_obstacle(world: World, transport: Transport, job: JobPlan) -> str | None:
-    """What this job needs that torch.distributed cannot do; None if there is nothing."""
+def _find_job_obstacle(
+    world: World, transport: Transport, job: JobPlan, kinds: Collection[str], backend: str | None
+) -> str | None:
+    """Return why this job cannot use torch.distributed, as far as is known without a message; else None.
+
+    `kinds` are the types of the workers' devices, and `backend` is torch's backend for them, if there is any.
+    """
+    if len(kinds) > 1:
+        return "their devices are of several types"
     if isinstance(world, VirtualWorld):
         return "all ranks are in one process"
     if world.outlives_errors:
@@ -105,4 +130,6 @@ def _find_job_obstacle(world: World, transport: Transport, job: JobPlan) -> str 
         return "only MPI can continue without a lost worker"
     if job.config.ranks.team_backend != "mpi":
         return "the teams use torch.distributed"
+    if backend is None:
+        return f"torch.distributed has no backend for {min(kinds)}"
     return None

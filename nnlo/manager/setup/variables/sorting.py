@@ -219,17 +219,14 @@ class _Sorting:
         return all(Trait.GATE in traits for traits in self._traits.values())
 
     def _find_readers(self, state: SavedState) -> bool:
-        """With the variables as two passes have left them in `state`; returns whether the experiments could tell."""
-        found = self._find().values()
-        computed = {one.name for one in found if _has_values(one)} - self._clocks
-        valued = [one for one in found if one.name in computed and one.has(Trait.MOVING | Trait.SAMPLED)]
-        others = [one for one in found if one.name not in computed and _can_reset(one)]
-        # A flag may say that hooks or objects have been set up. No snapshot holds these, so none may hold the flag.
-        if _count_parts(self._module) != self._first_parts or not all(map(_is_plain_state, found)):
-            others = [one for one in others if one.has(Trait.MOVING | Trait.SAMPLED)]
-        counters = [one for one in others if one.has(Trait.MOVING) and not one.has(Trait.SAMPLED | Trait.GROWING)]
+        """Find the variables that a later step reads, by changing them. Returns whether the experiments could tell.
+
+        `state` holds the model and the variables as two passes have left them.
+        """
+        valued, others = self._list_candidates()
         if not (valued or others):
             return True
+        counters = [one for one in others if one.has(Trait.MOVING) and not one.has(Trait.SAMPLED | Trait.GROWING)]
         try_changes = partial(Experiments, state, self._loss, _halve_inputs(self._batch), valued)
         experiments = try_changes()
         carried = self._note_readers(experiments, valued, others)
@@ -237,16 +234,32 @@ class _Sorting:
             return False
         self._find_gates(state, counters)
         self._find_indices(experiments, others, counters)
+        self._find_mixed_rows(experiments, valued)
+        # A step may read a variable only once a counter has passed a bound, as after a warm-up. Only the model's own
+        # counters are sent ahead to see that: a step may write its files every so many calls.
+        gates = self._select(counters, Trait.GATE | Trait.ATTRIBUTE)
+        unread = [one for one in self._select_unread_of_model(valued) if one.name in carried]
+        if gates and unread:
+            ahead = try_changes(lambda: [Watch(gate, is_ahead=True) for gate in gates])
+            self._note_readers(ahead, unread, self._select_unread_of_model(others))
+        return True
+
+    def _list_candidates(self) -> tuple[list[Variable], list[Variable]]:
+        """Return the variables to experiment with: those with computed values, and the others, which can be reset."""
+        found = self._find().values()
+        computed = {one.name for one in found if _has_values(one)} - self._clocks
+        valued = [one for one in found if one.name in computed and one.has(Trait.MOVING | Trait.SAMPLED)]
+        others = [one for one in found if one.name not in computed and _can_reset(one)]
+        # A flag may say that hooks or objects have been set up. No snapshot holds these, so none may hold the flag.
+        if _count_parts(self._module) != self._first_parts or not all(map(_is_plain_state, found)):
+            others = [one for one in others if one.has(Trait.MOVING | Trait.SAMPLED)]
+        return valued, others
+
+    def _find_mixed_rows(self, experiments: Experiments, valued: Sequence[Variable]) -> None:
+        """Note the variables with a row for each sample that the step reads without regard to the order of the rows."""
         for variable in self._select(valued, Trait.ROWS | Trait.READ):
             swapped = experiments.observe([variable], self._reverse_rows)
             self._add(variable.name, Trait.MIXED, not experiments.has_effect(swapped, ROUNDING))
-        # Only the model's own counters are sent ahead: a step may write its files every so many calls.
-        gates = self._select(counters, Trait.GATE | Trait.ATTRIBUTE)
-        unread = [one for one in valued if one.name in carried and one.has(_OF_MODEL) and not self._is_read(one)]
-        if gates and unread:
-            ahead = try_changes(lambda: [Watch(gate, is_ahead=True) for gate in gates])
-            self._note_readers(ahead, unread, [one for one in others if one.has(_OF_MODEL) and not self._is_read(one)])
-        return True
 
     def _note_readers(
         self, experiments: Experiments, valued: list[Variable], others: list[Variable]
@@ -260,6 +273,9 @@ class _Sorting:
 
     def _is_read(self, variable: Variable) -> bool:
         return Trait.READ in self._traits[variable.name]
+
+    def _select_unread_of_model(self, variables: Sequence[Variable]) -> list[Variable]:
+        return [variable for variable in variables if variable.has(_OF_MODEL) and not self._is_read(variable)]
 
     def _select(self, variables: Sequence[Variable], traits: Trait) -> list[Variable]:
         return [variable for variable in variables if traits in self._traits[variable.name]]

@@ -257,33 +257,39 @@ class PartLosses:
         return WeightingPlan.HIDDEN if is_hidden else plan
 
     def _choose_plan(self) -> WeightingPlan:
+        """Choose by what the summaries show, without regard to activation checkpoints. The first match counts."""
         filled = self.filled
         if not filled or len(self.parts) == 1:
             return WeightingPlan.KEEP
-        first = filled[0]
-        correspond = all(part.layout == first.layout for part in filled)
-        if all(part.repeats for part in filled) and not (correspond and max(part.repeats for part in filled) < 1):
+        correspond = all(part.layout == filled[0].layout for part in filled)
+        if _average_terms_of_samples(filled, correspond):
             return WeightingPlan.BY_SAMPLES
         if differ([part.witness for part in filled]):
             return WeightingPlan.NONLINEAR
         if self.is_in_doubt(Suspicion.IF_MEAN):
             return WeightingPlan.IN_DOUBT
-        pieces = [part.has_pieces for part in self.parts]
-        if min(pieces) and max(pieces) > 1 and math.isnan(first.columns):
+        if self._are_pieces_of_one_mean(filled):
             return WeightingPlan.BY_SAMPLES
-        if not correspond:
+        if not correspond or _differ_only_in_columns(filled):
             return WeightingPlan.DIFFERENT
-        if differ([part.columns for part in filled]) and all(part.divisors == first.divisors for part in filled):
-            return WeightingPlan.DIFFERENT
+        return WeightingPlan.KEEP if self._weights_suit_all_terms(filled) else WeightingPlan.BY_DIVISORS
+
+    def _are_pieces_of_one_mean(self, filled: Sequence[LossSummary]) -> bool:
+        """Whether every worker's terms have always followed its samples, and some worker has seen a piece of a mean."""
+        pieces = [part.has_pieces for part in self.parts]
+        return bool(min(pieces)) and max(pieces) > 1 and math.isnan(filled[0].columns)
+
+    def _weights_suit_all_terms(self, filled: Sequence[LossSummary]) -> bool:
+        """Whether the parts' weights already give each term its share. The terms of the parts must correspond."""
+        first = filled[0]
         if not first.divisors:
-            return WeightingPlan.KEEP
+            return True
         follows_samples = self._are_proportional([part.samples for part in self.parts])
         has_one_scale = all(part.factors == first.factors for part in filled)
-        if follows_samples or (has_one_scale and not first.needs_samples):
-            columns = ([part.divisors[index] if part.divisors else 0.0 for part in self.parts] for index in self.terms)
-            if all(map(self._are_proportional, columns)):
-                return WeightingPlan.KEEP
-        return WeightingPlan.BY_DIVISORS
+        if not (follows_samples or (has_one_scale and not first.needs_samples)):
+            return False
+        by_term = ([part.divisors[index] if part.divisors else 0.0 for part in self.parts] for index in self.terms)
+        return all(map(self._are_proportional, by_term))
 
     @property
     def terms(self) -> range:
@@ -336,6 +342,19 @@ class PartLosses:
         pairs = zip(self.parts, values, strict=True)
         are_near = all(abs(part.weight * scale - one * total) <= bound for part, one in pairs)
         return bool(total) == bool(scale) and are_near
+
+
+def _average_terms_of_samples(filled: Sequence[LossSummary], correspond: bool) -> bool:
+    """Whether every part seems to average a term for each sample.
+
+    Terms that `correspond` between the parts, and are fewer than the samples, are rather the heads of a model.
+    """
+    return all(part.repeats for part in filled) and not (correspond and max(part.repeats for part in filled) < 1)
+
+
+def _differ_only_in_columns(filled: Sequence[LossSummary]) -> bool:
+    """Whether the divisors of the parts' columns differ, while the divisors of their terms show no difference."""
+    return differ([part.columns for part in filled]) and all(part.divisors == filled[0].divisors for part in filled)
 
 
 def differ(values: Sequence[float]) -> bool:
