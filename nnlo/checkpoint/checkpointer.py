@@ -408,7 +408,11 @@ def measured_names(job: JobPlan, context: RankContext) -> list[str]:
 class CheckpointTiming:
     """Decides when a periodic checkpoint is due: at the user's interval, or else as often as its cost allows.
 
-    Without a folder, checkpoints go by time alone. This job begins after so many `epochs` and `seconds` of training.
+    Args:
+        options: The options for checkpoints. Without a folder, checkpoints go by time alone.
+        weight_bytes: The size of the model's parameters.
+        epochs: The epochs that are done when this job begins.
+        seconds: The training time then.
     """
 
     def __init__(self, options: CheckpointArguments, weight_bytes: int, epochs: int, seconds: float) -> None:

@@ -95,7 +95,11 @@ def _find_unused_rescue(files: OutputFiles, source: Path | None) -> RescueFolder
 
 
 def open_checkpoint_folder(folder: Path, source: Path | None, overwrite: bool) -> None:
-    """Create the folder. Raises OptionsError if it has other runs' checkpoints, unless `overwrite` deletes them."""
+    """Create the checkpoint folder.
+
+    Raises:
+        OptionsError: If it holds checkpoints that this run does not resume from; `overwrite` deletes those instead.
+    """
     store = CheckpointStore(folder)
     store.open()
     if store.list_names() and source not in (folder, *(folder / name for name in store.list_names())):

@@ -43,7 +43,9 @@ class _Schedule:
     """The schedule of optimizer `number`, in the script's `objects` before anything is loaded, and in the checkpoint.
 
     Attributes:
-        states: The state that each of the script's `schedulers` is to get.
+        schedulers: The script's schedulers for the optimizer.
+        states: The state that each of these schedulers is to get.
+        changes: How the script differs from the checkpoint.
         other_settings: The script's changed settings that no scheduler owns, for each group of the optimizer.
         is_delayed: Whether a changed scheduler sets the new rate only at its next step.
     """

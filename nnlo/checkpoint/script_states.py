@@ -52,8 +52,16 @@ class LoopCheckpoint(RestoredCheckpoint):
 class ScriptStates:
     """Reads the scripts' states from a checkpoint on rank 0. What a worker has not saved comes from the first.
 
-    A pass over the first loader has `batches`, or 0 if that is not known. Each of the `workers` that resume gets
-    `epoch_steps` of these batches, or slices of them. Raises OptionsError if the checkpoint is not from a custom loop.
+    Args:
+        workers: The number of workers that resume.
+        batches: The number of batches in a pass over the first loader; 0 if it is not known.
+        epoch_steps: How many of these batches, or slices of them, a worker gets.
+
+    Attributes:
+        for_roles: The rest of the checkpoint.
+
+    Raises:
+        OptionsError: If the checkpoint is not from a custom loop.
     """
 
     def __init__(self, restored: RestoredCheckpoint, workers: int, batches: int, epoch_steps: int) -> None:

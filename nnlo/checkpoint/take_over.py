@@ -172,7 +172,13 @@ def _read_constants(source: Path, names: Collection[str]) -> dict[str, torch.Ten
 async def _align_generators(
     transport: Transport, job: JobPlan, earlier: Mapping[str, Any] | None, cleanup: ExitStack
 ) -> str | None:
-    """Give the DataLoader's `generator` one state on all ranks, if the order follows it; return that state."""
+    """Give the DataLoader's `generator` one state on all ranks, if the order follows it; return that state.
+
+    Args:
+        transport: All ranks of the job. Their generators get the state of rank 0's.
+        earlier: The stored settings of the run to resume, if any. Its initial generator state takes precedence.
+        cleanup: Rewinds the generator after a trial, so that a search does not depend on the order of its trials.
+    """
     if job.kind.is_loop:
         return None
     source = find_batch_source(job.data)

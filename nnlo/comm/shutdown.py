@@ -42,8 +42,10 @@ def outlast_first_exit(wait_for_ranks: Callable[[], object]) -> None:
     """Arrange that `srun --kill-on-bad-exit` does not cut short the orderly end of this rank.
 
     Once a rank has exited with 85, 1 or 2, srun sends SIGTERM to the others, and would report 143. So a rank that is
-    exiting ignores SIGTERM. After a preemption, it also waits for the others, which may have more to write:
-    `wait_for_ranks` returns when all are about to exit.
+    exiting ignores SIGTERM. After a preemption, it also waits for the others, which may have more to write.
+
+    Args:
+        wait_for_ranks: Returns when all ranks are about to exit.
     """
     global _wait_for_ranks
     _wait_for_ranks = wait_for_ranks

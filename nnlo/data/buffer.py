@@ -41,9 +41,13 @@ _SKIP_RESOLUTION = 256
 
 @dataclass(frozen=True)
 class WindowMemory:
-    """Memory for the samples of a window: `arrays` (x, y) to read into, and `tensors` that share their memory.
+    """Memory for the samples of a window.
 
-    `unreadable` marks the samples that could not be read, because of `error`; it is None if all were read.
+    Attributes:
+        arrays: The features and labels, to read into.
+        tensors: Tensors that share their memory.
+        unreadable: For each sample, whether it could not be read; None if all were read.
+        error: Why they could not.
     """
 
     arrays: tuple[Arrays, Arrays]

@@ -24,9 +24,14 @@ ModelCheck = Callable[[Arrays, Arrays, int], str]
 
 @dataclass
 class ArrayStats:
-    """Statistics of one array, named like "x float (8)". `low` and `high` are of its finite, real values.
+    """Statistics of one array over all batches.
 
-    `first_bad` is the first row with NaN or inf, and `too_large` the model's type if a finite value overflows in it.
+    Attributes:
+        name: The array and its form, such as "x float (8)".
+        low: The lowest finite value; None for complex numbers.
+        high: The highest, likewise.
+        first_bad: The first row with a NaN or an infinite value.
+        too_large: The model's type, if a value is finite as stored and infinite in that type.
     """
 
     name: str
@@ -69,7 +74,10 @@ class ArrayStats:
 class CheckReport:
     """The result of checking one file, or one epoch of a generator.
 
-    `fault` says why the data cannot be used, and `misfit` what does not fit the model.
+    Attributes:
+        form: The types and shapes of one sample.
+        fault: Why the data cannot be used; empty if they can.
+        misfit: What does not fit the model; empty if all does.
     """
 
     name: str

@@ -42,9 +42,10 @@ class BatchSizes(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class SampleSizes:
-    """The sizes of the training samples, by their indices.
+    """The sizes of the training samples.
 
     Attributes:
+        values: The size of each sample by its index.
         least_part: The fewest samples of a worker, while there are enough.
         files: For a fold of whole files, the files of all folds, which `values` cover, and whether it trains on each.
     """
@@ -259,8 +260,12 @@ def choose_least_part(batch_size: int, workers: int) -> int:
 class BatchCut:
     """Tells a loader which rows of each batch its rank computes, with split batches and in a team.
 
-    Loaders read ahead, so they name a batch by its epoch and its number. `worker` is the worker, or the rank's place in
-    its team, from 0. `batch_size` and `fixed_size` are the `full` and `fixed_size` of `cut_global_batch`.
+    Loaders read ahead, so they name a batch by its epoch and its number.
+
+    Args:
+        batch_size: The samples of a full batch.
+        worker: The worker, or the rank's place in its team, from 0.
+        fixed_size: The size of fixed micro-batches; None without them.
     """
 
     #: The sizes by which loaders sort each batch before they take their rows; None if they do not sort.

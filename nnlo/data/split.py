@@ -33,11 +33,13 @@ class FileSplit(NamedTuple):
 
 @dataclass(frozen=True)
 class SplitSet(SampleIndex):
-    """The training set of a split by `seed`, or the validation set if it `validates`; its samples are numbered from 0.
+    """The training or the validation set of a split; its samples are numbered from 0.
 
     Attributes:
         sizes: The numbers of training and validation samples in each file.
         numbers: The number of each file's random stream.
+        seed: Determines which samples are held out.
+        validates: Whether this is the validation set.
     """
 
     sizes: tuple[tuple[int, int], ...]

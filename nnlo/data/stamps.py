@@ -67,7 +67,12 @@ def make_stamp(status: os.stat_result | None) -> Stamp:
 
 
 class DataStamp(NamedTuple):
-    """A hash of many files' paths, sizes and times, which `is_complete` if every change of the data changes it."""
+    """The state of many files, short enough to store.
+
+    Attributes:
+        digest: A hash of the files' paths, sizes and modification times.
+        is_complete: Whether every change of the data would change the digest.
+    """
 
     digest: str
     is_complete: bool

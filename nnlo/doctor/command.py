@@ -123,11 +123,15 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
 
 
 class CrashGuard:
-    """A context in which the last message is printed, if this process `prints`, even if it ends or hangs.
+    """A context in which the last message is printed even if this process ends or hangs.
 
     MPI may end the process or hang while it starts, in C code, where Python cannot intervene. A second process then
-    prints the message, and kills this one `timeout` seconds after a message (TIME_TO_PRINT later if it prints nothing).
-    It also removes the temporary `folder`, however the doctor has ended.
+    prints the message. The second process also removes the temporary files, however the doctor has ended.
+
+    Args:
+        timeout: Seconds after a message until the process counts as hanging and is killed.
+        prints: Whether to print the message. If not, the process is killed TIME_TO_PRINT later.
+        folder: A temporary folder to remove in the end, if it exists by then.
     """
 
     def __init__(self, timeout: float, prints: bool = True, folder: Path | None = None) -> None:

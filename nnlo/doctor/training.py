@@ -54,8 +54,10 @@ State = Mapping[str, Tensor]
 class TrainingCheck:
     """The comparison on all ranks of `comm`, each of which calls `run`. An error on a single rank ends the job.
 
-    This rank may create `folder`, which the caller removes. torch's process group has `timeout` seconds to start.
-    `announce` gets the name of each stage before it begins, since any stage may hang or end the job.
+    Args:
+        folder: A folder that this rank may create for the data. The caller removes it.
+        timeout: The seconds that torch's process group may take to start.
+        announce: Called with the name of each stage before it begins, since any stage may hang or end the job.
     """
 
     def __init__(self, comm: Any, folder: Path, timeout: float, announce: Callable[[str], None]) -> None:

@@ -40,8 +40,12 @@ SINGLE_PROCESS = {"mode": "allreduce"}
 class Experiment:
     """An experiment, as read from its file.
 
-    `runs` have their sweeps expanded. `solo` adds the `baselines`, and sets `solo_options` for them. `landscape` says
-    what to measure of each run's minimum. With `lidar`, all runs train on the scans of its robots.
+    Attributes:
+        runs: The runs that the file lists, with sweeps expanded.
+        baselines: The runs that `solo` adds.
+        solo_options: The options that `solo` sets for them.
+        landscape: What to measure of the minimum of each run; None for nothing.
+        lidar: The robots whose scans all runs train on; None if the runs name their data.
     """
 
     options: ExperimentOptions

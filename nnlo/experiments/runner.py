@@ -148,10 +148,15 @@ def train_all_runs(
     train_by_name: Callable[[str], RunOutput],
     processes: int | None,
 ) -> None:
-    """Train the selected runs that are not complete yet; `train_by_name` does so in another process.
+    """Train the selected runs that are not complete yet.
 
-    On the virtual clock, `processes` runs train at the same time, by default one per core. Raises OptionsError or
-    DataError before any training if a run cannot work, and TrainingError at the end if any has failed.
+    Args:
+        train_by_name: Trains the run of that name in another process.
+        processes: How many runs train at the same time on the virtual clock; None for one per core.
+
+    Raises:
+        OptionsError, DataError: Before any training, if one of the runs cannot work.
+        TrainingError: At the end, if any run failed.
     """
     recorder = _ResultRecorder(planner)
     complete = set(on_rank_zero(recorder.begin))
@@ -258,10 +263,14 @@ def _take_runs(pending: deque[RunSpec]) -> Iterator[RunSpec]:
 
 
 class RunPool:
-    """A context in which up to `count` further processes take runs from the queue that this process works on.
+    """A context in which further processes take runs from the queue that this process works on.
 
-    Leaving it waits for their runs. If this process is interrupted, they are terminated. `train` must be picklable, and
-    `on_result` is called from several threads, with each run, its result and its log of updates.
+    Leaving it waits for their runs. If this process is interrupted, they are terminated.
+
+    Args:
+        count: The largest number of further processes.
+        train: Trains the run of that name in another process; it must be picklable.
+        on_result: Called with each run, its result and its log of updates, from several threads.
     """
 
     def __init__(

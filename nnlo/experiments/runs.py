@@ -85,9 +85,14 @@ MAX_RUNS = 10_000
 
 @dataclass(frozen=True)
 class RunSpec:
-    """One training of an experiment, with a unique `name`, from the entry at `place` in the file.
+    """One training of an experiment.
 
-    `options` are those of TrainingDriver and of `RunSettings`. `workers` is None for as many as the ranks allow.
+    Attributes:
+        name: Its name, which is unique in the experiment.
+        options: Its options for TrainingDriver, and its `RunSettings`.
+        place: The entry in the file that it comes from.
+        workers: The number of workers; None for as many as the ranks allow.
+        delay: The artificial delay of its batches.
     """
 
     name: str

@@ -66,8 +66,11 @@ Weights: TypeAlias = str | os.PathLike[str] | Mapping[str, Any] | nn.Module | mo
 class Analysis:
     """What to measure. It is the same on all ranks, and each of them awaits `run`.
 
-    `manager` gives the model, loss, data and seed, and does not train. `weights` are the minima with their names, and
-    `trajectories` has the snapshots of each run with their epochs.
+    Attributes:
+        manager: That of a training, for its model, loss, data and seed. It does not train.
+        weights: The minima, each with a name.
+        trajectories: By the name of each run, its snapshots with their epochs.
+        verbose: Whether rank 0 shows progress.
     """
 
     manager: MPIManager

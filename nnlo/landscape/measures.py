@@ -46,10 +46,13 @@ class RitzValues(NamedTuple):
 async def lanczos(
     multiply: Callable[[Tensor], Awaitable[Tensor]], start: Tensor, steps: int, tolerance: float = 0.0
 ) -> RitzValues:
-    """Lanczos' method with full re-orthogonalisation, from the float64 vector `start`. Repeated eigenvalues count once.
+    """Lanczos' method with full re-orthogonalisation. A repeated eigenvalue is found once.
 
-    It stops after `steps` products with the symmetric matrix, or once the largest eigenvalue has the relative error
-    `tolerance`.
+    Args:
+        multiply: The product of a symmetric matrix with a vector.
+        start: The first vector, float64 of shape (n,).
+        steps: The most products.
+        tolerance: Stops once the largest eigenvalue is known to this relative error.
     """
     basis = torch.empty(min(steps, len(start)), len(start), dtype=torch.float64, device="cpu")
     diagonal: list[float] = []

@@ -108,7 +108,12 @@ class Objective:
         return await self._differentiate(point, torch.autograd.backward)
 
     async def hessian_product(self, point: Point, vector: Tensor) -> Tensor:
-        """The Hessian times a vector. Raises OptionsError without second derivatives, DataError if it is not finite."""
+        """The Hessian times a vector.
+
+        Raises:
+            OptionsError: If torch cannot differentiate the model twice.
+            DataError: If the product is not finite.
+        """
         vector = vector.to(sum_dtype(self._device)).to(self._device)
         _, product = await self._differentiate(point, partial(self._backward_twice, vector=vector))
         if not math.isfinite(product.sum()):

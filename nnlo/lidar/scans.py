@@ -20,7 +20,9 @@ _CHUNK = 256
 class Scans(TensorDataset):
     """The samples of consecutive scans: a point, shape (2,), and the density there, shape (1,), in float32.
 
-    `places`, shape (scans, 2), has where each scan was taken, and `starts` its first sample.
+    Attributes:
+        places: Where the scans were taken, shape (scans, 2).
+        starts: The first sample of each scan, shape (scans,).
     """
 
     def __init__(self, places: Points, counts: NDArray[np.int64], rows: NDArray[np.float32]) -> None:

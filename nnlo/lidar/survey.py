@@ -86,10 +86,17 @@ class LidarOptions(Lidar):
 
 
 class Survey:
-    """Simulates all scans. Raises OptionsError or DataError if the plan or a path cannot be made.
+    """Simulates all scans.
 
-    `robots` has the scans of each robot in the order of its path, `train` their samples one robot after another, and
-    `validation` the samples of scans at random places.
+    Attributes:
+        options: As given.
+        plan: The floor plan.
+        robots: The scans of each robot, in the order of its path.
+        train: The samples of all robots, one after another.
+        validation: The samples of scans at random places.
+
+    Raises:
+        OptionsError, DataError: If the plan or a path cannot be made.
     """
 
     def __init__(self, options: LidarOptions) -> None:
@@ -165,7 +172,12 @@ class _RobotSplit(DataSplit):
 
 
 class Drive:
-    """Where the robots are during the training `job`: each stands at the last scan of the window it learns from."""
+    """Where the robots are during a training: each stands at the last scan of the window that it learns from.
+
+    Args:
+        survey: The robots.
+        job: The training, for the samples that a robot takes in a round.
+    """
 
     def __init__(self, survey: Survey, job: JobPlan) -> None:
         assert isinstance(job.data, DatasetData)
@@ -215,7 +227,12 @@ def _resample(path: Points, count: int) -> Points:
 class Navigator:
     """Plans paths by A*, on a grid with four neighbours.
 
-    Paths keep `clearance` pixels from walls, and at least a step of the grid. Raises DataError if no place does.
+    Args:
+        plan: The floor plan.
+        clearance: The least distance of a path from the pixels of walls; at least the step of the grid.
+
+    Raises:
+        DataError: If no place is that far from the walls.
     """
 
     def __init__(self, plan: FloorPlan, clearance: float) -> None:

@@ -49,7 +49,10 @@ def build_loop_manager(
     """Build the `MPIManager` for a custom loop. Call this once, when the loop's training starts.
 
     `options` are those of `nnlo.init`, and `keywords` are further arguments of `MPIManager`. `first` is the loop's
-    first training loader, if it has prepared one. Raises OptionsError.
+    first training loader, if it has prepared one.
+
+    Raises:
+        OptionsError: If the mode cannot train the prepared objects.
     """
     state = stepping.state
     objects = state.objects

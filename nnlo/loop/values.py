@@ -20,10 +20,13 @@ KeyPath: TypeAlias = tuple[Any, ...]
 
 
 class ScriptValues:
-    """Holds `Run.state` as `entries`, and merges a checkpoint into the values that a resumed script sets again.
+    """Holds the dict `Run.state`, and merges a checkpoint into the initial values that a resumed script sets again.
 
     A key that the run has removed is removed again. An array that the run has replaced is replaced again instead of
     filled, since the first array may be in use elsewhere, as those of `model.state_dict()` are.
+
+    Attributes:
+        entries: See `Run.state`.
     """
 
     def __init__(self) -> None:

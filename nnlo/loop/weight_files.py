@@ -113,7 +113,11 @@ def _write(path: Path, state: dict[str, Any], tensors: Mapping[str, Tensor], who
 
 
 def read_weights(model: nn.Module, path: Path) -> None:
-    """Load a file of weights, or raise NnloError. Of a sharded model, each worker reads only its own shards."""
+    """Load the weights of a file into a model. For a sharded model, each worker reads only its own shards.
+
+    Raises:
+        OptionsError, DataError: If the file does not fit the model, or cannot be read.
+    """
     read = _read_shards if has_shards(model) else load_weights
     with _without_wrappers(model) as bare:
         read(bare, path)

@@ -178,7 +178,10 @@ def dry_run_trial(
 ) -> str | None:
     """Dry-run the trial in the middle of the `space`: each block trains until every worker has made one update.
 
-    All ranks of `comm` call this, and raise alike. Only the master of the first block of full size gets the report.
+    Every rank of `comm` calls this, and all raise the same NnloError.
+
+    Returns:
+        The report on the master of the first block of full size, None on the other ranks.
     """
     fold = {"train_split": Fold(0, folds)} if folds > 1 else {}
     point = space.from_unit(np.full(len(space.names), 0.5))

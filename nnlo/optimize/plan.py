@@ -64,10 +64,16 @@ BLOCK = 1
 async def run_search(
     transport: Transport, blocks: Blocks | None, create: SearchFactory, trainer: TrialTrainer, signals: SignalCatcher
 ) -> Search | None:
-    """Run a search, and return it on the dispatcher, which alone calls `create`. All ranks call this, and raise alike.
+    """Run a search, and return it on the dispatcher. Every rank calls this, and all raise the same error.
 
-    Without `blocks`, the only rank trains too. Raises TrainingError if too many trials failed or none succeeded,
-    RanksLost if the devices of all blocks are broken, and Preempted if a signal ended the job.
+    Args:
+        blocks: The division of the ranks; None if there is only one, which then trains too.
+        create: Creates the search and its observer from the clock. It is called on the dispatcher only.
+
+    Raises:
+        TrainingError: If too many trials failed, or none succeeded.
+        RanksLost: If the devices of all blocks are broken.
+        Preempted: If a signal ended the job.
     """
     UNSAVED_FOLDERS.clear()
     block = blocks.block(transport.rank) if blocks else 0

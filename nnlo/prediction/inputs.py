@@ -65,9 +65,14 @@ def split_into_chunks(lengths: Sequence[int], batch: int, ranks: int) -> Iterato
 
 
 class FileInputs:
-    """The features in an HDF5 file, which stays open from the first `read` until `close`. Raises DataError.
+    """The features in an HDF5 file, which stays open from the first `read` until `close`.
 
-    `members` names the arrays if the features are a group, and `names` has their columns and dimensions.
+    Attributes:
+        members: The names of the arrays, if the features are the members of a group.
+        names: The names of their columns and dimensions.
+
+    Raises:
+        DataError: If the file has no such features.
     """
 
     has_rows = True

@@ -136,10 +136,12 @@ def _advise_on_compression(data: H5Data, file: str, compressions: list[str], thr
 
 
 def describe_computing(gpu_models: Sequence[str], exchange: str = "") -> str:
-    """For example "computes on 8 GPUs (NVIDIA A100), gradients by NCCL", given the model of each GPU in use.
+    """For example "computes on 8 GPUs (NVIDIA A100), gradients by NCCL".
 
-    `exchange` says what travels between the ranks, and how. It is shown only for GPUs, where a detour through the host
-    is worth mending.
+    Args:
+        gpu_models: The model of each GPU that is in use.
+        exchange: What travels between the ranks, and how; empty if nothing does. It is said only for GPUs,
+            where a detour through the host is worth mending.
     """
     if not gpu_models:
         return "computes on the CPU"

@@ -49,9 +49,12 @@ class HostLine(NamedTuple):
 
 
 class HostList(NamedTuple):
-    """The ranks of each host of a job, and the `lines` of the user's file. A line without a number counts as one rank.
+    """The hosts of a job.
 
-    `separator` stands between a host and its ranks, if the user has written a launcher's own syntax.
+    Attributes:
+        ranks: The ranks of each host. A line without a number counts as one.
+        separator: What stands between a host and its ranks, if the user has written a launcher's own syntax.
+        lines: The lines of the user's file, if there is one.
     """
 
     ranks: dict[str, int]

@@ -87,10 +87,15 @@ class HostPinger:
 
 
 class HostProbes:
-    """Watches a changing set of hosts. One that answers no ping for `timeout` seconds is dead.
+    """Watches a changing set of hosts.
 
-    `ssh` is the command that reaches a host, or None if the batch system looks after the hosts. By name, `ssh_flags`
-    has further flags for it, and `complaints` why the last `find_alive` has left hosts out.
+    Args:
+        timeout: The seconds after which a host that does not answer pings is dead.
+        ssh: The command that reaches a host; None if the batch system looks after the hosts.
+
+    Attributes:
+        complaints: Why hosts were left out by the last `find_alive`, by name.
+        ssh_flags: Further flags of ssh for some hosts.
     """
 
     def __init__(self, timeout: float, ssh: Sequence[str] | None) -> None:

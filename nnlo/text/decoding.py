@@ -20,8 +20,10 @@ _VARIABLE = re.compile(r"\$(?:([A-Za-z_]\w*)|\{([^}$]*)\})", re.ASCII)
 class TextError(OptionsError):
     """A file cannot be read or parsed. The message does not name the file: callers add it, with their flag.
 
-    `fix` is empty if the remedy is a file of the right kind, which only the caller can describe. `line` and `column`
-    count from 1, and are None if they are not known.
+    Args:
+        fix: What to do; empty if the remedy is to give a file of the right kind, which only the caller can describe.
+        line: Where it is wrong, starting at 1; None if that is not known.
+        column: The column in that line, likewise.
     """
 
     def __init__(self, problem: str, fix: str = "", line: int | None = None, column: int | None = None) -> None:

@@ -50,8 +50,11 @@ class Unquoted(str):
 def read_yaml(path: Path, texts: re.Pattern[str] | None = None) -> tuple[Any, dict[KeyPath, int]]:
     """Read a YAML or JSON file. Words that match `texts` are texts even without quotes.
 
-    Returns the content as dictionaries, lists, `str` and `Unquoted` (None for an empty file), and the line of each
-    entry. Raises TextError if the file cannot be read or parsed, has a key twice or exceeds a limit.
+    Returns:
+        The content as dictionaries, lists, `str` and `Unquoted` (None for an empty file), and the line of each entry.
+
+    Raises:
+        TextError: If the file cannot be read or parsed, has a key twice or exceeds a limit.
     """
     text = _normalize_spacing(read_text(path, MAX_BYTES), is_json=path.suffix.lower() == ".json")
     if yaml.__with_libyaml__:
@@ -189,10 +192,18 @@ def is_null(value: Any) -> bool:
 
 
 def convert_option(name: str, value: Any, hint: Any, several: bool = False) -> Any:
-    """Convert a word of the command line, a part of what `read_yaml` returns, or a Python value to an option's type.
+    """Convert the value of an option, from a file or the command line, to its declared type.
 
-    With `several`, the option takes a list of paths. The type, limits and choices of the result remain to be checked.
-    Raises OptionsError if a text does not spell a value of that type, or a path has an unset variable.
+    Args:
+        name: The option, for messages.
+        value: A word of the command line, a part of what `read_yaml` returns, or a Python value.
+        several: Whether the option takes a list of paths.
+
+    Returns:
+        The converted value. Its type, limits and choices remain to be checked.
+
+    Raises:
+        OptionsError: If a text does not spell a value of that type, or a path has an unset variable.
     """
     kind, optional = unwrap_optional(hint)
     several = several and kind is not tuple  # whose words stay apart, and in their order

@@ -33,9 +33,12 @@ MAX_BUFFERED_BYTES = 1 << 19
 
 
 class HostedCoordinator:
-    """The coordinator's coroutine, which may await only its `JointTransport`, and has random states of its own.
+    """The coordinator's coroutine, which has random states of its own.
 
-    `abort` ends the job after an error that the workers know nothing of.
+    Args:
+        coroutine: It may await only its `JointTransport`.
+        random: Swaps the random states.
+        abort: Ends the job after an error that the workers know nothing of.
 
     Attributes:
         waiting: What it waits for; nothing, once it has ended.

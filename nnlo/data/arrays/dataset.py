@@ -38,9 +38,15 @@ _MOST_INPUTS = 8
 
 
 class ArrayDataset:
-    """Arrays of one length in any structure, which a batch of them has too: a source that `holds_arrays`.
+    """Arrays of one length in any structure, which a batch of them has too.
 
-    Raises OptionsError if they differ in length or lack what `keys` name, and DataError for unwritten HDF5 features.
+    Args:
+        source: Anything for which `holds_arrays` is true.
+        keys: Chooses among the columns of a table, or the items of a mapping.
+
+    Raises:
+        OptionsError: If the arrays differ in length, or lack what `keys` name.
+        DataError: If the features are in an HDF5 dataset whose last rows were never written.
     """
 
     def __init__(self, source: Any, keys: SampleKeys, name: str) -> None:

@@ -60,7 +60,12 @@ FIRST_INPUT = "0"
 
 
 class Difference(NamedTuple):
-    """A difference between two sets of names. Unless it `is_reordered`, both may well stand for the same things."""
+    """A difference between the names of two sets of data.
+
+    Attributes:
+        message: Gives both versions, and says what to do.
+        is_reordered: Whether the same names are in another order. Other names may well stand for the same things.
+    """
 
     message: str
     is_reordered: bool

@@ -121,7 +121,11 @@ class _RowSequence(LazyArray):
 
 
 class StackedColumns(LazyArray):
-    """Columns side by side, as floats (N, columns). Raises OptionsError, with `fix`, if one holds no numbers."""
+    """Columns side by side, as floats of shape (N, columns).
+
+    Raises:
+        OptionsError: If a column holds no numbers; the message ends with `fix`.
+    """
 
     def __init__(self, columns: Sequence[tuple[Any, Any]], name: str, fix: str) -> None:
         self.columns = [_require_numbers(column, f"{name}: the column '{key}'", fix) for key, column in columns]

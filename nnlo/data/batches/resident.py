@@ -28,9 +28,15 @@ PIECE_BYTES = 32 << 20
 
 
 class ResidentData:
-    """A copy of a loader's `fixed_samples` on a device with streams, which can be `read` once it `is_complete`.
+    """A copy of all samples of a loader on a device.
 
-    `batch` is one of the loader's batches, and shows the types and the shapes.
+    Args:
+        loader: Has `fixed_samples`.
+        batch: One of its batches, which shows the types and the shapes.
+        device: A device with streams.
+
+    Attributes:
+        is_complete: Whether all samples are there, so that `read` may be called.
     """
 
     def __init__(self, loader: BatchLoader, batch: Batch, device: torch.device, submit: Submit) -> None:

@@ -17,9 +17,13 @@ from nnlo.tensors.structure import LABEL_NAMES, Inputs, get_entry
 
 @dataclass
 class SampleKeys:
-    """The keys of inputs and labels, or the columns to stack as these, that the user gives for data that are no files.
+    """The names that the user has given for the parts of data that are no files.
 
     Attributes:
+        features: The keys of the model's inputs.
+        labels: The keys of the labels.
+        feature_columns: The columns of a table to stack as the input.
+        label_columns: The columns of a table to stack as the labels.
         needs_labels: False if the named labels may be missing, as in a prediction.
         may_name_files: Whether the job has files too, so that the samples need not have these names.
         has_step: Whether the training has a step of the user's, which takes the samples apart by itself.

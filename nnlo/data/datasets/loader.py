@@ -32,9 +32,13 @@ PREFETCH_FACTOR = 2
 
 
 class BatchOrder(ABC):
-    """Which samples of a dataset make up each batch. `batches` and `samples` count those of the first epoch.
+    """Which samples of a dataset make up each batch.
 
-    `seed` determines the order and the dataset's random draws. Unless it `trains`, each epoch is the same.
+    Args:
+        batches: The number of batches in the first epoch.
+        samples: The number of samples in them.
+        seed: Determines the order and the random draws of the dataset.
+        trains: False for evaluation, where each epoch is the same.
     """
 
     def __init__(self, batches: int, samples: int, seed: int, trains: bool) -> None:

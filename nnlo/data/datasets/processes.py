@@ -119,7 +119,9 @@ class LoaderProcesses:
     def begin_pass(self, seed: int, start: EpochStart | None = None) -> LoaderPass:
         """Return the processes for a pass over the dataset, which end once the pass is dropped and has answered.
 
-        `seed` gives the seeds that `worker_init_fn` and torch's `get_worker_info()` see. Only training has a `start`.
+        Args:
+            seed: Gives the seeds that `worker_init_fn` and torch's `get_worker_info()` see.
+            start: The epoch, if the pass is for training.
         """
         with self._lock:
             self._trials = None

@@ -299,7 +299,12 @@ class PartKeys(list[Any]):
 class TeamKeys(PartKeys):
     """The keys of a part of a team's batch. The rank reads the other parts too, to get the batch of a single worker.
 
-    The dataset then draws the same random numbers, and `collate_fn` sees the same samples. `parts` has all ranks' rows.
+    The dataset then draws the same random numbers, and `collate_fn` sees the same samples.
+
+    Args:
+        keys: The keys of the whole batch.
+        rows: This rank's slice of them.
+        parts: The slices of all ranks.
     """
 
     def __init__(self, keys: Any, rows: slice, parts: Sequence[slice], reading: Reading) -> None:

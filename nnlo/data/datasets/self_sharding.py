@@ -20,7 +20,12 @@ _POLL_SECONDS = 0.01
 class LocatedStream(Iterator[Any]):
     """The batches of a stream whose dataset may call `get_worker_info`, here or in a forked loader process.
 
-    The stream starts its processes with the first batch, whose answer is `info`. The step goes up every `step_batches`.
+    Args:
+        batches: The stream, which starts its processes with the first batch.
+        info: The answer for the first batch.
+
+    Attributes:
+        step_batches: The batches after which the step in the answer goes up.
     """
 
     def __init__(self, batches: Iterator[Any], info: WorkerInfo, step_batches: int) -> None:

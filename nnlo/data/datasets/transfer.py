@@ -167,9 +167,11 @@ class _InheritedDescriptor:
 
 @dataclass
 class ProcessPickle:
-    """A pickle for `load_in_process` in a new interpreter, which must inherit the `descriptors`.
+    """A pickle for a new interpreter. To `multiprocessing`, it stands for the process that is being spawned.
 
-    To `multiprocessing`, it stands for the process that is being spawned.
+    Attributes:
+        data: The bytes for `load_in_process`.
+        descriptors: The files that the interpreter must inherit.
     """
 
     data: bytes = b""

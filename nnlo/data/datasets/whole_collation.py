@@ -19,7 +19,11 @@ from nnlo.tensors.structure import is_array, list_arrays
 
 
 class WholeCollation:
-    """A batch that was collated whole, beside its micro-batches, which were collated apart and have these `rows`.
+    """A batch that was collated whole, beside its micro-batches, which were collated apart.
+
+    Args:
+        batches: The micro-batches, in their order.
+        rows: For each, as many rows as it has samples.
 
     Attributes:
         has_rows: Whether the batch can be cut, since all that differs between the collations has a row for each

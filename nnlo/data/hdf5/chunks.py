@@ -98,9 +98,13 @@ class _Destination(NamedTuple):
 
 
 class _Tile(NamedTuple):
-    """The place of a chunk within any band: its offsets along the axes `before` and `after` that of the samples.
+    """The place of a chunk within any band.
 
-    It holds the part `cells` of a sample, and its part `used` lies within the dataset.
+    Attributes:
+        before: The chunk's offsets along the dataset's axes before that of the samples.
+        after: The same for the later axes.
+        cells: The part of a sample that the chunk holds.
+        used: The part of the chunk's sample that lies within the dataset.
     """
 
     before: tuple[int, ...]
@@ -408,9 +412,15 @@ def _can_undo(filters: Sequence[Filter]) -> bool:
 
 
 def undo_filters(stored: bytes, filters: Sequence[Filter], skipped: int, nbytes: int) -> Bytes:
-    """Decode a chunk to its `nbytes`. Raises UndecodableChunk if it is damaged, or has another size.
+    """Decode a chunk.
 
-    `_can_undo` must hold for the `filters`. The mask `skipped` has a bit for each that was not applied to this chunk.
+    Args:
+        filters: The dataset's filters, for which `_can_undo` holds.
+        skipped: The chunk's filter mask, with a bit for each filter that was not applied to this chunk.
+        nbytes: The size of a decoded chunk.
+
+    Raises:
+        UndecodableChunk: If the chunk is damaged, or has another size.
     """
     data = np.frombuffer(stored, np.uint8)
     for position in reversed(range(len(filters))):

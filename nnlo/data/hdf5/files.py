@@ -231,7 +231,12 @@ def list_filters(dataset: h5py.Dataset) -> list[Filter]:
 
 
 class OpenFile(h5py.File):  # type: ignore[misc]
-    """A handle of `open_file`: the file's `version` then, and whether it `is_shared` with a script that writes it."""
+    """A handle of `open_file`.
+
+    Attributes:
+        version: The state of the file when it was opened.
+        is_shared: Whether the script had it open for writing then.
+    """
 
     version: FileVersion
     is_shared: bool

@@ -62,7 +62,12 @@ class Runs:
 
 @dataclass(frozen=True)
 class Region:
-    """The cells of a selection: those combinations of the indices in `axes` that `mask` marks, or else all of them."""
+    """The cells that a selection has in a dataset.
+
+    Attributes:
+        axes: The selected indices along each axis.
+        mask: Which of their combinations are selected; None if all are.
+    """
 
     axes: Sequence[Runs]
     mask: NDArray[np.bool_] | None = None

@@ -513,7 +513,13 @@ def _hint(selection: ArraySelection) -> str:
 
 
 class MissingDatasetError(DataError):
-    """A file lacks the dataset `name` that `flag` gave, or that column of `table`; `there` says what it has instead."""
+    """A file lacks the dataset `name`, or that column of `table`.
+
+    Attributes:
+        what: What is missing, as text.
+        there: What the file or table has instead, as text.
+        flag: The flag that gave the name.
+    """
 
     def __init__(self, file: str, name: str, there: str, flag: str, table: str | None = None) -> None:
         self.what = f"dataset '{name}'" if table is None else f"column '{name}' of '{table}'"

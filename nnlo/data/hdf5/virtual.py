@@ -25,7 +25,11 @@ _SHORT_ROWS_AT_ONCE = 2048
 
 
 class VirtualDataset:
-    """A virtual dataset whose sources are open only while they are read. Raises OSError as `list_sources` does."""
+    """A virtual dataset whose sources are open only while they are read.
+
+    Raises:
+        OSError: If the dataset grows with its sources, and HDF5 has missed one when it worked out the shape.
+    """
 
     def __init__(self, dataset: h5py.Dataset) -> None:
         self._dataset = dataset

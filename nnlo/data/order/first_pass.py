@@ -35,6 +35,8 @@ class CountWatcher:
     """Warns if the pass has so many more or fewer samples than `count_data` said that the epochs are off.
 
     Attributes:
+        name: The name of the generator's class.
+        said: What `count_data` returned.
         leftovers: The most samples that dropping or filling the last batch of each file explains.
         alternative: Another number of samples with which the counts of all workers would add up, if there is one.
     """
@@ -70,7 +72,12 @@ class CountWatcher:
 class EndlessWatcher:
     """Says why a long validation goes on. With a `count_data`, the set-up has not waited for the end of any pass.
 
-    It is no warning, since the pass may be finite. With `verbose`, it is said also if the log has only warnings.
+    It is no warning, since the pass may be finite.
+
+    Args:
+        name: The name of the generator's class.
+        epoch_samples: The samples in an epoch of the training.
+        verbose: Whether to say it also if the log has only warnings.
     """
 
     def __init__(self, name: str, epoch_samples: int, verbose: bool) -> None:
@@ -128,6 +135,7 @@ class ClassWatcher:
     """Warns if a worker's share of the files has only one class, whereas another worker has plenty of others.
 
     Args:
+        name: The name of the generator's class.
         first_batches: The `list_classes` of the first batch of each other worker.
         splitting_advice: How the user turns on split batches.
     """

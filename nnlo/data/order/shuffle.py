@@ -49,7 +49,11 @@ def order_strata(count: int) -> NDArray[np.int64]:
 
 @dataclass(frozen=True)
 class WindowSlice:
-    """The samples of one window that belong to a batch: `order[start:stop]` of the window's rows in order of use."""
+    """The samples of one window that belong to a batch: `order[start:stop]`.
+
+    Attributes:
+        order: The rows of the window, in the order in which they are used.
+    """
 
     window: int
     order: NDArray[np.int64]

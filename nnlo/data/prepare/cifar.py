@@ -176,8 +176,14 @@ CIFAR100 = Cifar(
 def unpack_planes(rows: Any, labels: Any, side: int, classes: range, name: str) -> tuple[NDArray[Any], NDArray[Any]]:
     """Check the images of a file, and return the pixels as a view (N, side, side, 3) and the classes from 0.
 
-    CIFAR and the downsampled ImageNet store each image as a row of its red, green and blue plane, in uint8.
-    `classes` are the numbers by which the file knows its classes. Raises DataError for any other form.
+    CIFAR and the downsampled ImageNet store each image as a row of its red, green and blue plane.
+
+    Args:
+        rows: The images, uint8 (N, 3 * side * side).
+        classes: The numbers by which the file knows its classes.
+
+    Raises:
+        DataError: If the images or the labels have another form.
     """
     width = 3 * side * side
     if not isinstance(rows, np.ndarray) or rows.dtype != np.uint8 or rows.shape[1:] != (width,):

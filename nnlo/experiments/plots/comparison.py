@@ -315,9 +315,13 @@ def _label_runs(names: Sequence[str], options: Sequence[str]) -> dict[str, str]:
 
 @dataclass(frozen=True)
 class Appearance:
-    """What the user has chosen for a plot; None or no `labels` for the default. An empty `title` stands for none.
+    """What the user has chosen for a plot. A title or a size replaces the heading that explains the plot.
 
-    A title or a size replaces the heading that explains the plot. `labels` are the legend's entries, in their order.
+    Attributes:
+        title: The title; empty for none, None for the experiment's name and the metric.
+        y_label: The label of the vertical axis; None for the metric.
+        inches: The width and the height; None for as much as the panels and legends take.
+        labels: The texts of the legend's entries, in their order; empty for the names of the runs.
     """
 
     title: str | None = None

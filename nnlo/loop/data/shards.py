@@ -265,7 +265,11 @@ class RoundRobinShard(MapShard):
         return done
 
     def take_over(self, worker: WorkerRank, done: Collection[int], lost_samples: int) -> bool:
-        """Reassign all batches but `done` and the first `lost_samples` of the rest; return whether any are left."""
+        """Reassign the batches that lost workers have left: all but `done`, and the first `lost_samples` of the rest.
+
+        Returns:
+            Whether there is any such batch.
+        """
         rest = deque(number for number in self._pool if number not in done)
         while rest and lost_samples >= self._count(rest[0]):
             lost_samples -= self._count(rest.popleft())

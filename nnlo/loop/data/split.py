@@ -284,7 +284,11 @@ class RowsShard(Shard):
         return taken is not None
 
     def _learn_layout(self) -> None:
-        """Learn the layout from the first full batch, since a short one could pass for a time-first batch."""
+        """Learn the batch layout from the first full batch, since a short batch could pass for a time-first batch.
+
+        Raises:
+            OptionsError: If a first pass has no full batch, unless the pass is a single short batch.
+        """
         while len(self._ahead) < FIRST_BATCHES and self._read_ahead():
             if fits(self._ahead[-1], self.full):
                 self.layout.take(self._ahead[-1], ALL_ROWS, self.full)

@@ -95,7 +95,11 @@ class StepWarnings:
             self._after_step = (self._driver.resumes, self._state.objects.sum_weights())
 
     def check_backward(self) -> None:
-        """Warn of lost changes to weights, and refuse an unprepared scheduler. `Run.backward` calls this first."""
+        """Warn of lost changes to weights. `Run.backward` calls this first.
+
+        Raises:
+            OptionsError: If a scheduler is not prepared, and would start over in a resumed run.
+        """
         objects = self._state.objects
         if self._after_step and self._after_step[0] == self._driver.resumes:  # else the server has changed them
             self._watches_weights = False

@@ -51,9 +51,10 @@ class GroupOptions(NamedTuple):
 async def start_process_group(
     transport: Transport, is_worker: bool, has_script: bool, device: torch.device, options: GroupOptions
 ) -> None:
-    """Start the default group over the workers, unless it exists, or raise OptionsError. Every rank calls this.
+    """Start the default process group over the workers, unless it exists. A server gets a group of size 1.
 
-    A server gets a group of size 1.
+    Raises:
+        OptionsError: On every rank, all of which call this, if the group cannot be started.
     """
     kinds = await all_gather_object(transport, device.type if is_worker else None)
     workers = [peer for peer, kind in zip(transport.peers, kinds, strict=True) if kind]

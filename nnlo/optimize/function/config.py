@@ -68,7 +68,10 @@ class _BlockArguments(Options):
 class FunctionSearchConfig:
     """The search of a function, on one rank; see `nnlo.search` for the arguments. Creating it may raise OptionsError.
 
-    `folder` is None if the search writes no files, and `blocks` if it runs in one process.
+    Attributes:
+        options: The checked keywords.
+        folder: None if the search writes no files.
+        blocks: The division of the ranks; None for a search in one process.
     """
 
     def __init__(

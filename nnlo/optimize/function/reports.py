@@ -45,9 +45,13 @@ def choose_pruned_class() -> type[TrialPruned]:
 
 
 class Reports:
-    """The reports of one trial on one rank, for the objectives `names`.
+    """The reports of one trial on one rank.
 
-    Only the first rank has a `link`, and only a block of several ranks a `call`. `after_report` may raise.
+    Args:
+        names: The names of the objectives.
+        link: The connection to the dispatcher on the first rank, None on the others.
+        call: The connection to the other ranks of the block, if there are any.
+        after_report: Called after each report; it may raise.
     """
 
     def __init__(

@@ -54,10 +54,15 @@ _PROTECTED = ("nnlo.comm.mpi", "nnlo.comm.shm", "nnlo.optimize", "nnlo.runtime")
 
 @dataclass(eq=False)
 class FunctionTrainer(TrialTrainer):
-    """Runs the trials of a search of a function, on one rank. Every trial starts from `seed`.
+    """Runs the trials of a search of a function, on one rank.
 
-    `end_runs` creates a context that ends the runs of `nnlo.init` that the function leaves open. `block` is the block's
-    communicator, or None if this process is alone in it. `folder` holds the folders of the trials.
+    Args:
+        end_runs: Creates a context that ends the runs of `nnlo.init` that the function leaves open.
+        block: The communicator of the block; None if this process is alone in it.
+        shares_gpu: Whether another rank has the same GPU.
+        folder: Holds the folders of the trials.
+        seed: The seed from which every trial starts.
+        signals: The signals that end the job.
     """
 
     function: Callable[[Trial], Any]

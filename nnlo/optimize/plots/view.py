@@ -22,8 +22,12 @@ from nnlo.text.formatting import format_duration, format_metric_short, pluralize
 class View:
     """The data of a search that its plots show.
 
-    `stretches` say when each block worked on which trial, and `space` is as in a `--search-space` file.
-    `training_ranks` has how many ranks have trained, and how many the job had, if that is known.
+    Attributes:
+        trials: The trials in their latest state.
+        stretches: When each block worked on which trial, as far as that is known.
+        space: The description of each dimension by name, as in a `--search-space` file.
+        name: The name of the search, for titles.
+        training_ranks: How many ranks have trained, and how many the job had; None if that is not known.
     """
 
     trials: Sequence[Trial]

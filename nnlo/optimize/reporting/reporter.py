@@ -38,8 +38,10 @@ _FINGERPRINTS = ("provenance", "--train-data", "--val-data")
 class SearchReporter(SearchObserver):
     """Shows the progress of the search, updates its files, and passes ended trials to the searcher's `export`.
 
-    With `keeps_weights`, `weights` has the trials of the latest front with their packed weights; with `files`, only the
-    best one.
+    Attributes:
+        keeps_weights: Whether to fill `weights`.
+        weights: The trials of the latest front with their packed weights; with `files`, only the best one.
+        tracker: Records the search for --track; None without it.
     """
 
     search: Search

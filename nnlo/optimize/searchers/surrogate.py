@@ -112,8 +112,11 @@ def scalarize(costs: Array, weights: Array) -> Array:
 class Surrogate:
     """Predicts the scalarized cost from one process for each objective, so that no kernel depends on the weights.
 
-    The points `units` have the `costs` (objectives, points). The `pending` points of running trials count with the
-    costs that these results predict there.
+    Args:
+        kernels: The fitted kernel of each objective.
+        units: The points with results.
+        costs: Their costs (objectives, points).
+        pending: The points of running trials, which count with the costs that the results predict there.
     """
 
     def __init__(

@@ -69,8 +69,10 @@ class Allocation:
 class BlockRoles:
     """The roles that the trainings of a search give to the ranks of a block.
 
-    With `master_trains`, a training's first rank is a worker too. A large block trains several `folds` at once, each
-    with a master of its own.
+    Attributes:
+        options: The options of each training.
+        master_trains: Whether the first rank of a training is a worker too.
+        folds: The number of folds. A large block trains several at once, each with a master of its own.
     """
 
     options: RanksArguments

@@ -107,8 +107,11 @@ class WeightKeeper(Callback):
 class ReportingCallback(WeightKeeper):
     """Reports each epoch's metric value to the dispatcher, and ends the training if the verdict says so.
 
-    `known` epochs were reported before the training was resumed. `reported` is what `ranked` was at the last report,
-    since a training may finish further epochs before it stops.
+    Args:
+        known: The number of epochs that were reported before the training was resumed.
+
+    Attributes:
+        reported: What `ranked` was at the last report; a training may finish further epochs before it stops.
     """
 
     retells = True

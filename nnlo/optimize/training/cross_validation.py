@@ -135,7 +135,11 @@ FoldResult = FoldMetrics | str | None
 class FoldTrainer(TrialTrainer):
     """Trains the folds of each trial on the ranks of a block. The weights of a trial are those of its first fold.
 
-    `runner` trains the `own_folds` of this rank's group. The other arguments are as for a `ManagerTrainer`.
+    Args:
+        runner: Trains on this rank's group.
+        own_folds: The folds that this group trains.
+        folder: Where trials keep their checkpoints; None for nowhere.
+        only_pt: That of `pack_weights`.
     """
 
     runner: TrainingRunner

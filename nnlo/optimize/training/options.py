@@ -36,9 +36,11 @@ _DEPENDS_ON = {
 
 @dataclass(frozen=True)
 class TrialOptions:
-    """Builds the options of the trials of a search, from the model, data and options that are `shared` by all.
+    """Builds the options of the trials of a search.
 
-    With `selects_compiled`, options that name no optimizer get that of a Keras model's `compile()`.
+    Attributes:
+        shared: The model, the data and the training options that all trials share.
+        selects_compiled: Whether options that name no optimizer get that of a Keras model's `compile()`.
     """
 
     option_set: OptionSet

@@ -62,7 +62,8 @@ class LogFile:
 class LineLogger(OutputCallback):
     """Base of callbacks that write a text file line by line; each line can be read as soon as it is written.
 
-    Without a `filename`, that is the run's file with the class's `ending`.
+    Args:
+        filename: None for the run's file with the class's `ending`.
     """
 
     ending: ClassVar[str]

@@ -33,9 +33,12 @@ _NON_METRIC_KEYS = {"samples", "epoch", "staleness"}
 
 
 class ProgressLogger(Callback):
-    """Shows samples per second, epoch, loss, metrics, staleness and the remaining time, by default on stderr.
+    """Shows samples per second, epoch, loss, metrics, staleness and the remaining time.
 
-    It leaves out `aliases`, which are second names of metrics, and the staleness unless the job `has_staleness`.
+    Args:
+        stream: Where to write; by default stderr.
+        aliases: Second names of metrics, which are not shown.
+        has_staleness: Whether updates can be stale; otherwise the staleness is not shown.
     """
 
     may_stop = False

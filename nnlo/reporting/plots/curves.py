@@ -69,7 +69,10 @@ def draw_curves(
 ) -> bool:
     """Plot the curves of a run to a .png, .pdf or .svg file. Returns False if matplotlib is not installed.
 
-    `metric` is the only one to draw besides the loss, and `name` a title in the place of model and trial.
+    Args:
+        quantity: What the horizontal axis shows: epochs, seconds or samples.
+        metric: The one to draw besides the loss; None for all.
+        name: The title, instead of model and trial.
     """
     if not has_matplotlib():
         return False

@@ -133,7 +133,9 @@ class SenderProcess:
 class TrackerClient:
     """Records the runs of one job in these trackers. Runs have keys: `sender.MAIN` is the job's own, others are trials.
 
-    `folder` has what the job resumes from, if it can. If it `resumes`, it continues the runs of the last job there.
+    Args:
+        folder: Where the job keeps what it resumes from; None if it cannot be resumed.
+        resumes: Whether the job continues the runs of the last one in that folder.
     """
 
     def __init__(self, trackers: Sequence[str], folder: Path | None, resumes: bool) -> None:

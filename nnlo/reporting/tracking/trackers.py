@@ -41,9 +41,11 @@ class RunDescription(NamedTuple):
 
 
 class TrackedRun(ABC):
-    """An open run, which is found again by its `id`, and by a user at its `location`.
+    """An open run. A subclass is created with its description, its id if it exists already, and the run of its search.
 
-    A subclass is created with its description, its id if it exists already, and the run of its search.
+    Attributes:
+        id: What finds the run again.
+        location: Where a user finds it.
     """
 
     id: str

@@ -174,9 +174,11 @@ def resolve_export_formats(names: str | Sequence[str]) -> tuple[str, ...]:
 
 
 class ModelExporter:
-    """Traces a model with `call`, exports it to the file of each format, and says what each file takes.
+    """Exports a model to the files of a run, says what each file takes, and warns if its batch size is fixed.
 
     Args:
+        paths: The file of each format.
+        call: The arguments to trace the model with.
         reading: How the inputs are read from the data files, for the end of the line on each file.
         verbose: Whether a script that has no log gets that line on stderr.
     """
