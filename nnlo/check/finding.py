@@ -18,8 +18,8 @@ _FIX_MICRO_BATCHES = "give fixed_micro_batches=True (--fixed-micro-batches)"
 class Finding(NamedTuple):
     """The diagnosis shown to the user: where the ranks begin to differ from the single-process run, and the fix."""
 
-    place: str  # worded to follow "it begins"
-    cure: str = ""  # only if the check has seen the cause
+    place: str  # the location, worded to follow "it begins"
+    cure: str = ""  # the fix to suggest, if the check has seen the cause
     ruled_out: str = ""  # what was found to agree; shown if there is no cure
     is_in_backward: bool = False  # whether all values of the forward pass agree, as far as the check has seen them
 

@@ -110,10 +110,10 @@ class LayerCall(NamedTuple):
 class GatherCall:
     """A recorded call of `nnlo.gather` or `run.gather`, with summaries of what it has got and returned."""
 
-    place: str  # the file and line
+    place: str  # the file and line of the call
     arrays: list[Summary]
     gathered: list[Summary]
-    has_derivative: bool = False  # whether one was taken through it before the backward pass of a loss
+    has_derivative: bool = False  # whether a derivative was taken through the gather before a loss's backward pass
 
 
 class LossCall(NamedTuple):
@@ -131,14 +131,14 @@ Event = LayerCall | GatherCall | LossCall
 
 @dataclass
 class ObservedStep:
-    """What was recorded of one optimizer step, and since the previous one."""
+    """What was recorded of one optimizer step, with the events and random draws since the previous step."""
 
-    weights: Numbers  # their `sketch`, before the step
-    gradient: Numbers  # its `sketch`
+    weights: Numbers  # the `sketch` of the weights before the step
+    gradient: Numbers  # the `sketch` of the gradient
     events: list[Event] = field(default_factory=list)
     randomness: Randomness = field(default_factory=Randomness)
     batches: int = 0  # the training batches fetched so far
-    has_changed_gradients: bool = False  # by a manual step, before they were averaged
+    has_changed_gradients: bool = False  # whether a manual step has changed the gradients before their averaging
 
 
 @dataclass

@@ -416,7 +416,7 @@ class _Twice:
     """Repeats each call of the dataset or of `collate_fn` with the same global random numbers."""
 
     def __init__(self, name: str, owner: Any) -> None:
-        self.state: State | None = None  # the first that a call has changed
+        self.state: State | None = None  # the first state that a call has changed
         self.draws = Draws()
         self._roots = {name: owner}
 

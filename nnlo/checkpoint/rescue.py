@@ -32,9 +32,10 @@ _FOLDER_NAME = re.compile(rf"(?P<stem>.+)_{_ENDING}\d*")
 class RescueFolder:
     """Where a run saves its rescue checkpoint."""
 
-    path: Path  # which need not exist
-    stem: str  # of the output names of the run that has begun the folder; reserving them reserves the folder
-    is_unnamed: bool  # whether that run had a time stamp for a name
+    path: Path  # the folder, which need not exist
+    #: The start of the output names of the run that has begun the folder. Reserving these names reserves the folder.
+    stem: str
+    is_unnamed: bool  # whether the run that has begun the folder had a time stamp for a name
 
     @classmethod
     def choose(cls, files: OutputFiles, source: Path | None, job: str, reservations: ExitStack) -> RescueFolder:

@@ -153,9 +153,10 @@ class PassEnd:
     """
 
     entries: Tree  # the entries of `LoopState.state_dict` that the script can change without a step
-    restore_objects: Callable[[], None]  # gives schedulers, rates and other small objects their states of that time
+    #: Gives the schedulers, the rates and the other small objects the states that they had at the end of the pass.
+    restore_objects: Callable[[], None]
     random: Tree  # the generators' states
-    sums: list[list[float]]  # that checksum
+    sums: list[list[float]]  # the checksum of the weights
 
     @staticmethod
     def of(state: LoopState) -> PassEnd | None:

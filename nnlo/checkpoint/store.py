@@ -88,9 +88,9 @@ class CheckpointDraft:
         self._base = base
         self._make_room = make_room
         self.folder = base / f"{UNFINISHED_PREFIX}{uuid.uuid4().hex}"
-        self.error: str | None = None  # the message of that error
+        self.error: str | None = None  # the message of the error that `finish` will raise
         self.has_met_full_disk = False  # whether any step has found no room, even if it succeeded later
-        self.final_folder: Path | None = None  # once the checkpoint is complete
+        self.final_folder: Path | None = None  # the folder of the complete checkpoint
         self._files: dict[str, dict[str, Any]] = {}
         self._descriptor: int | None = None  # of the open file
         self._written = _WrittenFile(self.folder)
@@ -393,7 +393,8 @@ class SavedCheckpoint:
         self.folder = folder
         self.manifest = _read_manifest(folder)
         self.is_sharded: bool = self.manifest["format"] == SHARDED_FORMAT
-        self.skipped: list[Path] = []  # real paths of later ones that `find_latest_checkpoint` has found damaged
+        #: The real paths of the later checkpoints that `find_latest_checkpoint` has found damaged.
+        self.skipped: list[Path] = []
         self._verified_crcs: dict[str, int] = {}
 
     @property

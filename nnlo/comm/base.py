@@ -450,12 +450,13 @@ class Transport(ABC):
 
 
 class CollectiveTransport(Transport):
-    """A transport with collectives on tensors, which any group has unless its coordinator runs in a worker's process.
+    """A transport with collectives on tensors. All groups have them, unless a coordinator shares a worker's process.
 
-    All ranks must start the same collectives in the same order, and leave their memory alone until they are ready.
+    All ranks must start the same collectives in the same order, and must not touch the memory of a collective
+    until the collective is ready.
 
     Attributes:
-        duplicates: Groups of the same ranks, whose collectives need no order against those of any other group.
+        duplicates: Further groups of the same ranks. Collectives of different groups may start in any order.
     """
 
     duplicates: tuple[CollectiveTransport, ...] = ()
@@ -474,7 +475,7 @@ class CollectiveTransport(Transport):
         return None
 
     def is_short(self, nbytes: int) -> bool:
-        """Whether a vector is so short that every rank should get that of each, in a collective that is due anyway."""
+        """Whether a vector of `nbytes` is best summed by sending it to all ranks as the message of a `Meeting`."""
         return False
 
     @abstractmethod
@@ -483,7 +484,7 @@ class CollectiveTransport(Transport):
 
     @abstractmethod
     def all_gather_in_place(self, table: Tensor) -> Waitable:
-        """`all_gather` of long rows, without a copy: each rank's own is in its place in `table` already."""
+        """Like `all_gather`, without a copy, for long rows: each rank has already written its own row of `table`."""
 
     @abstractmethod
     def all_to_all(self, outgoing: Tensor, incoming: Tensor) -> Waitable:

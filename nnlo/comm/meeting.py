@@ -24,17 +24,20 @@ Wait = Callable[[list[Waitable]], Awaitable[object]]
 
 
 class Meeting(ABC):
-    """Gives each rank of `group` the `head_size` numbers of every rank, and then their messages.
+    """An all-gather of a head of `head_size` numbers from each rank of `group`, with an optional message behind it.
 
-    The first number names the call. Call `start`, wait for its result, and call `read_heads`. Then either all ranks
-    call `receive`, or none does.
+    The first number of a head names the call that the rank is about to make. Call `start`, wait for its result, and
+    call `read_heads`. Then either all ranks call `receive` to get the messages, or no rank does.
+
+    Attributes:
+        heads: The head of each rank, shape (ranks, head_size). The next `read_heads` overwrites it.
     """
 
     def __init__(self, group: CollectiveTransport, head_size: int) -> None:
         self._group = group
         self._size = group.size
         self._rank = group.rank
-        # A head ends with the length of the message, and with whether each rank gets another one.
+        # Two more numbers follow a head: the length of the message, and whether each rank gets a different message.
         self._head = struct.Struct(f"{head_size + 2}d")
         self._head_bytes = align(self._head.size)
         self._table = np.zeros((self._size, head_size + 2))
@@ -42,7 +45,7 @@ class Meeting(ABC):
         self.heads: NDArray[np.float64] = self._table[:, :head_size]
 
     def start(self, head: Sequence[float], message: Sequence[Bytes] = ()) -> Waitable:
-        """Start to send this rank's `head` and `message`, whose pieces arrive one after another.
+        """Start to send this rank's `head`, and a `message` that the receivers get with its pieces concatenated.
 
         A piece of the shape (n,) goes to all ranks. Of a piece of the shape (ranks, n), each rank gets only its row.
         """
@@ -59,21 +62,22 @@ class Meeting(ABC):
 
     @abstractmethod
     async def receive(self, wait: Wait) -> list[Bytes]:
-        """Return the message of each rank. They are valid only until this rank starts the group's next collective."""
+        """Return each rank's message, which is valid only until this rank starts the group's next collective."""
 
 
 class _Capacity(NamedTuple):
-    """The bytes that a collective has for each message, and whether each rank can get another one."""
+    """The bytes that a collective has for each message, and whether it can send each rank a different message."""
 
     length: int = 0
     scatters: bool = False
 
 
 class _FixedMeeting(Meeting):
-    """A meeting by a collective whose size all ranks know beforehand. A message that does not fit takes another.
+    """A meeting by a collective whose size all ranks must know beforehand, as between hosts.
 
-    The calls of a training repeat. So a meeting has room for the messages that have followed the last call before, up
-    to `most_bytes` for all ranks together.
+    A message that does not fit takes a second collective. But the calls of a training repeat, so the meeting remembers
+    for each call how long the messages of the following meeting were, and leaves as much room the next time. The room
+    is at most `most_bytes` for all ranks together.
     """
 
     def __init__(self, group: CollectiveTransport, head_size: int, most_bytes: int) -> None:

@@ -24,7 +24,7 @@ from nnlo.text.formatting import pluralize
 #: BatchNorm refuses a single sample, and `squeeze()` removes its batch axis.
 LEAST_PART = 2
 ALL_ROWS = slice(0, None)
-#: A positive number for each worker, to which its part of a batch is proportional.
+#: A positive number for each worker. A worker's part of a batch is proportional to its number.
 Shares = tuple[int, ...]
 #: Costs that differ by less than this factor count as equal.
 _ROUNDING = 1 + 1e-9
@@ -34,7 +34,7 @@ _DATASET_FIX = "give one for each sample of the dataset; if that is a Subset, gi
 
 
 class BatchSizes(NamedTuple):
-    """What the cut of a batch depends on: the sizes of its samples in ascending order, and the least part."""
+    """The sizes of one batch's samples in ascending order, and the fewest samples that a worker's part may have."""
 
     ascending: tuple[float, ...]
     least_part: int
@@ -42,12 +42,13 @@ class BatchSizes(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class SampleSizes:
-    """The sizes of the training samples.
+    """The sizes of the training samples, such as their lengths, by which batches are sorted and cut.
 
     Attributes:
         values: The size of each sample by its index.
-        least_part: The fewest samples of a worker, while there are enough.
-        files: For a fold of whole files, the files of all folds, which `values` cover, and whether it trains on each.
+        least_part: The fewest samples that a worker gets, if the batch has enough samples.
+        files: For a fold of whole files: the files of all folds, and whether this fold trains on each file. `values`
+            covers all these files.
     """
 
     values: NDArray[np.float64]
@@ -75,11 +76,11 @@ class SampleSizes:
             )
 
     def argsort(self, keys: Any) -> Rows:
-        """The rows of the batch with these indices, from the smallest sample up. Equal samples keep their order."""
+        """Return the order that sorts the batch with the indices `keys` by size. Equal samples keep their order."""
         return np.argsort(self._look_up(keys), kind="stable")
 
     def of_batch(self, keys: Any) -> BatchSizes:
-        """The sizes in the batch with these indices."""
+        """Return the sizes of the samples in the batch with the indices `keys`."""
         return BatchSizes(tuple(np.sort(self._look_up(keys)).tolist()), self.least_part)
 
     def _look_up(self, keys: Any) -> NDArray[np.float64]:
@@ -93,7 +94,7 @@ class SampleSizes:
 
 
 def reorder(keys: Any, rows: Rows) -> Any:
-    """These `rows` of a batch's keys, in their order, as `SampleSizes.argsort` returns it."""
+    """Return the `keys` of a batch at the positions `rows`, such as a result of `SampleSizes.argsort`."""
     return keys[rows] if isinstance(keys, np.ndarray | Tensor) else [keys[row] for row in rows]
 
 
@@ -120,7 +121,7 @@ _divide_rows_cached = lru_cache(maxsize=16)(divide_rows)
 
 
 def balance_parts(parts: list[slice], sizes: Sequence[float], shares: Shares, least: int) -> list[slice]:
-    """Move the bounds between the parts of a sorted batch so that the dearest part is as cheap as it can be.
+    """Move the bounds between the parts of a sorted batch so that the costliest part costs as little as it can.
 
     A part costs its number of samples times its largest size, divided by its worker's share. The least cost is found
     by a bisection whose ends move to costs that parts can have, so it is exact after about ten rounds.
@@ -153,7 +154,8 @@ def balance_parts(parts: list[slice], sizes: Sequence[float], shares: Shares, le
 def _fill_parts(sizes: Sequence[float], budgets: NDArray[np.float64], least: int) -> Rows:
     """The bounds of the parts if each worker, from the last down, takes all the samples that its budget allows.
 
-    Each takes `least` samples in any case, and leaves as many for each worker before it. The first takes the rest.
+    Every worker takes at least `least` samples, and leaves as many for each worker before it. The first worker takes
+    the remaining samples.
     """
     stop = len(sizes)
     bounds = [stop]
@@ -174,8 +176,9 @@ def cut_global_batch(
     """The rows of each worker in a global batch. The caller must not change the list.
 
     Args:
-        full: The size of a full batch.
-        fixed_size: The size of fixed micro-batches, of which each worker takes whole ones, or none; else None.
+        samples: The size of this batch.
+        full: The size of a full batch. The last batch of an epoch may be shorter.
+        fixed_size: The size of fixed micro-batches, which are never divided among workers; None without them.
         sizes: The sizes of the samples, if the batch is sorted by them.
     """
     if fixed_size is None:
@@ -208,7 +211,7 @@ def estimate_size_gain(sizes: SampleSizes, batches: Iterable[Any], shares: Share
 
 
 def _find_step_costs(sizes: Sequence[float], parts: list[slice], shares: Shares, micro_batch: int | None) -> Any:
-    """The cost of the dearest part if each of its micro-batches is padded by itself, and if its sizes add up."""
+    """Two costs of the costliest part: with each micro-batch padded to its largest sample, and without padding."""
     costs = []
     for rows, share in zip(parts, shares, strict=True):
         part = sizes[rows]
@@ -253,7 +256,10 @@ def choose_probe_rows(samples: int, shares: Shares) -> slice:
 
 
 def choose_least_part(batch_size: int, workers: int) -> int:
-    """The fewest samples in a part, for `divide_rows`: 1 only if that gives every worker a part of a full batch."""
+    """Return the fewest samples of a part, for `divide_rows`.
+
+    This is `LEAST_PART`, unless a full batch has a part for every worker only if parts of a single sample are allowed.
+    """
     return 1 if workers <= batch_size < LEAST_PART * workers else LEAST_PART
 
 
@@ -299,12 +305,17 @@ class BatchCut:
         return next(shares for start, shares in reversed(self._changes) if start <= (epoch, k))
 
     def parts(self, epoch: int, k: int, samples: int, keys: Any = None) -> list[slice]:
-        """The rows of all workers in batch k of an epoch, unless it `is_whole`. The arguments are those of `rows`."""
+        """Return each worker's rows of batch k of an epoch, ignoring `is_whole`. The arguments are as for `rows`."""
         sizes = self.sizes.of_batch(keys) if self.sizes else None
         return cut_global_batch(samples, self.shares(epoch, k), self._batch_size, self.fixed_size, sizes)
 
     def rows(self, epoch: int, k: int, samples: int, keys: Any = None) -> slice:
-        """This worker's rows of batch k of an epoch, which has `samples` samples; `sizes` needs their indices."""
+        """Return this worker's rows of batch k of an epoch.
+
+        Args:
+            samples: The size of the global batch.
+            keys: The indices of its samples, which are needed only if the cut has `sizes`.
+        """
         if self.is_whole:
             rows = slice(samples if self._worker else 0, samples)
         else:
@@ -315,7 +326,7 @@ class BatchCut:
 
 
 class ShareSchedule:
-    """The shares by round, for a custom loop, whose batches have no common numbers.
+    """The workers' shares in a custom loop. They change by round, since a loop's batches have no common numbers.
 
     Attributes:
         is_automatic: Whether the shares follow the workers' speeds.

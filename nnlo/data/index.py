@@ -29,7 +29,10 @@ class SpanTable:
         return np.asarray(self.stops[span] - (self._ends[span] - positions))
 
     def positions_of(self, rows: NDArray[np.int64]) -> NDArray[np.int64]:
-        """The position of each row, or of the next one that is in a span; there must be one. The spans must ascend."""
+        """Return the position of each row. The spans must be in ascending order.
+
+        A row outside the spans gets the position of the next row within a span, which must exist.
+        """
         span = np.searchsorted(self.stops, rows, side="right")
         return np.asarray(self._ends[span] - (self.stops[span] - np.maximum(rows, self.starts[span])))
 

@@ -49,7 +49,7 @@ __all__ = ["EMPTY_PART", "Batch", "BatchLoader", "IndexedLoader", "PendingBatch"
 
 
 class NumpyFloats(np.ndarray[Any, Any]):
-    """Floats that a dataset has given as numpy's, in a batch of tensors: they wait for the model's type."""
+    """Marks a dataset's NumPy floats in a batch, until `cast_numpy_floats` gives them the model's type."""
 
 
 @dataclass(eq=False)
@@ -61,7 +61,7 @@ class GeneratorLoader(BatchLoader):
     Args:
         turn: With (i, n), only the batches i, i + n, ... are taken.
         epoch_seed: The seed of the generator's random stream in an epoch; None if it needs no stream of its own.
-        locator: Places the batches in the training; None if they are for something else.
+        locator: Tells the user's code where in the training a batch is; None if the batches are not for training.
         digests: Receives the `OrderDigest` of each epoch that has been read to its end.
         numpy_seed: Like `epoch_seed`, but only for the streams of NumPy and Python, so a background thread may read.
         starts: Keeps the order of the files and the random generators of `data`, so that an epoch can begin again.
@@ -245,7 +245,10 @@ def join_sides(x: Any, y: Any) -> Any:
 
 
 def take_samples(batch: Batch, rows: slice, layout: BatchLayout | None = None) -> Batch:
-    """Some samples of a batch, by its loader's `layout`, or else the rows of every array. Raises OptionsError."""
+    """Return the samples `rows` of a batch. Raises OptionsError if the batch cannot be cut.
+
+    The loader's `layout` tells which arrays have a row for each sample. Without a layout, every array is cut.
+    """
     part = (layout or BatchLayout(stacks=True)).take(join_sides(batch.x, batch.y), rows, batch.samples)
     x, y = part if batch.y is not None and len(part) == 2 else (part, None)  # two samples may look like (x, y)
     taken = range(batch.samples)[rows]
@@ -253,7 +256,10 @@ def take_samples(batch: Batch, rows: slice, layout: BatchLayout | None = None) -
 
 
 def make_batch(data: Data, x: Any, y: Any, dtype: torch.dtype, samples: int | None = None) -> Batch:
-    """The tensors for a model of type `dtype`, from `split_batch` of a batch of `data`; `samples` if that is known."""
+    """Convert a batch of `data` to tensors for a model of the type `dtype`.
+
+    `x` and `y` are the result of `split_batch`. `samples` is the size of the batch, if the caller knows it.
+    """
     if not data.keeps_types:
         batch = as_batch(x, y, dtype)
         return replace(batch, samples=samples) if samples else batch

@@ -1,4 +1,8 @@
-"""Notices that a data file changes, during a run or between runs. HDF5 reads zeros from a file that was cut short."""
+"""Notices that a data file has changed, during a run or between runs, by its size and its modification time.
+
+HDF5 reports no error for an open file that was cut short, and reads zeros instead. So `FileStamps` checks a file around
+each read. Between runs, `stamp_files` tells whether the files are still the same.
+"""
 
 from __future__ import annotations
 
@@ -23,15 +27,24 @@ class FileStamps:
         self._stamps: dict[str, dict[str, Stamp]] = {}
 
     def add(self, file: str, sources: Sequence[str] = (), known: Mapping[str, Stamp] | None = None) -> None:
-        """Remember the state of a file, and of the other files that hold its samples; `known` saves look-ups."""
+        """Remember the present stamps of `file` and of its `sources`, for `guard` to compare with.
+
+        Args:
+            sources: The other files that hold the samples of `file`, such as the files behind a virtual dataset.
+            known: The stamps of all these paths, if the caller has read them already.
+        """
         stamps = self._stamps.setdefault(file, {})  # its training and validation sets may have different sources
         stamps.update({path: known[path] if known else read_stamp(path) for path in (file, *sources)})
 
     @contextmanager
     def guard(self, file: str, sources: Sequence[str] | None = None) -> Iterator[None]:
-        """A context for reading a file. Raises DataError if that has changed, before or meanwhile.
+        """A context for reading `file`, which checks the file and its sources on entry and on exit.
 
-        `sources` are those of its sources that are read; None for all.
+        Args:
+            sources: The sources that will be read; None for all sources that `add` has got.
+
+        Raises:
+            DataError: If the file or one of these sources has changed since `add`.
         """
         stamps = self._stamps.get(file, {})
         if sources is not None:
@@ -45,7 +58,7 @@ class FileStamps:
             now = read_stamp(path)
             if before is None or now == before:
                 continue
-            if now is None and path == file:  # if it is open, it is intact; if not, opening it fails
+            if now is None and path == file:  # a deleted file stays intact while it is open, and else fails to open
                 continue
             change = "rewritten"
             if now is None or now[0] < before[0]:
@@ -57,12 +70,12 @@ class FileStamps:
 
 
 def read_stamp(path: str) -> Stamp:
-    """Look up a file. Raises FileSystemError."""
+    """Return the present stamp of the file `path`. Raises FileSystemError if the file system fails."""
     return make_stamp(stat_file(path))
 
 
 def make_stamp(status: os.stat_result | None) -> Stamp:
-    """The stamp for a result of `stat_file`. A user's class may read something other than a file."""
+    """Return the stamp for a result of `stat_file`; None for a name that is no file, as a user's class may read."""
     return None if status is None else [status.st_size, status.st_mtime_ns]
 
 
@@ -79,7 +92,7 @@ class DataStamp(NamedTuple):
 
 
 def stamp_files(file_lists: Sequence[Sequence[str]], origin: Path) -> DataStamp:
-    """Stamp lists of files. Paths count relative to `origin`, so that a project can be moved with its data."""
+    """Return one stamp for all the files. Paths count relative to `origin`, so a project can move with its data."""
     digest = blake2b(digest_size=8)
     is_complete = True
     origin = origin.resolve()
@@ -95,5 +108,5 @@ def stamp_files(file_lists: Sequence[Sequence[str]], origin: Path) -> DataStamp:
 
 
 def find_inode(status: os.stat_result | None) -> tuple[int, int] | None:
-    """What all names and links of a file have in common, given a result of `stat_file`."""
+    """Return the device and the inode in a result of `stat_file`, which all names and links of a file share."""
     return None if status is None else (status.st_dev, status.st_ino)

@@ -320,7 +320,7 @@ class _Draws(threading.local):
     """The seeds of each stream that a thread has drawn since it took the model."""
 
     def __init__(self) -> None:
-        self.depth = 0  # its open calls of `_TorchSeeds.drawing`
+        self.depth = 0  # the thread's open calls of `_TorchSeeds.drawing`
         self.seeds: defaultdict[Hashable, list[Tensor]] = defaultdict(list)
         self.counts: Counter[Any] = Counter()  # how many of its stream's seeds each generator has taken
 

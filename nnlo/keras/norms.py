@@ -45,7 +45,7 @@ class PooledMoments:
         self._layer = layer
         self._measure = layer._moments
         self._group = group
-        self._number = number  # among the synchronised layers, from 1
+        self._number = number  # the layer's number among the synchronised layers, from 1
 
     def __call__(self, inputs: Tensor, mask: Tensor | None) -> tuple[Tensor, Tensor]:
         mean, variance = self._measure(inputs, mask)

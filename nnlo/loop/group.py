@@ -33,7 +33,7 @@ class Answer(NamedTuple):
     call: str  # what its script is doing, in words; workers compare this to detect mismatched calls
     value: Tree
     loader: int  # the `name_loader` of the loader of its current batch; 0 without a batch
-    samples: int  # the size of that batch: 0 for a padding (dummy) batch, and 1 without a batch
+    samples: int  # the size of its current batch: 0 for a padding (dummy) batch, and 1 without a batch
     is_resumable: bool  # whether its script could resume from a checkpoint that is saved now
     has_read: bool  # whether it has read its shard of a loader to the end since the last call, without training on it
     logs: Totals  # what it has logged after the training

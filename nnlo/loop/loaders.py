@@ -169,8 +169,8 @@ class Fetcher:
         self._prepared: Counter[str] = Counter()
         self._unbegun: WeakSet[LoaderIterator] = WeakSet()
         self._open = self._iterators.open
-        self._resuming: dict[LoaderSource, WeakSet[LoaderIterator]] = {}  # the only ones that may take a saved position
-        self._has_trained = False  # since the last fetch
+        self._resuming: dict[LoaderSource, WeakSet[LoaderIterator]] = {}  # only these may take a saved position
+        self._has_trained = False  # whether a backward pass has run since the last fetch
         self.first: LoaderSource | None = None
         self.gathered_lists = ListMemory()
         self._time_axis_watches = self._driver.at_end.enter_context(ExitStack())
@@ -313,7 +313,7 @@ class Fetcher:
                 self._iterators.track_padding()
 
     def _yield_timed(self, iterator: LoaderIterator) -> Iterator[Any]:
-        """Yield the batches. One that the script does not train on counts as validation, from its fetch to the next."""
+        """Yield the batches. A batch that is not trained on is timed as validation, until the next fetch."""
         while True:
             trace = self._driver.trace
             began = trace.now()
@@ -444,7 +444,11 @@ class Fetcher:
     # A fetch.
 
     def _fetch(self, iterator: LoaderIterator) -> list[Any]:
-        """Return `[batch]`, or `[]` at the end of the pass. The caller pops it, so that no variable keeps it alive."""
+        """Fetch this worker's next batch, move it to the device, and add it to the iterator's queue.
+
+        Returns:
+            `[batch]`, or `[]` at the end of the pass. The caller pops the batch, so that no variable keeps it alive.
+        """
         workers = 1 if iterator.shard.is_split else iterator.shard.worker.world_size
         step_batches = workers if self._rendezvous.is_lockstep or workers == 1 else None
         self._progress.count_skipped_pass()
@@ -552,7 +556,7 @@ class Fetcher:
         return shard.take_padding()
 
     def _end(self, iterator: LoaderIterator) -> None:
-        """Handle the end of this worker's batches. The iterator stays open if it takes over those of a lost worker."""
+        """Handle the end of this worker's batches. The iterator stays open if it gets a lost worker's batches."""
         source = iterator.source
         queue = iterator.queue
         source.count_whole_pass(iterator.seeds)

@@ -50,17 +50,17 @@ class LoopState:
     step: int = 0  # see `Run.step`
     has_stepped: bool = False  # whether there has been a step that `step` does not count yet
     phase: int = 0  # the current call of `Run.epochs` or `Run.steps`, or training outside them, from 0
-    first_epoch: int = 0  # at which the phase has begun
-    first_step: int = 0  # at which the phase has begun
+    first_epoch: int = 0  # the epoch at which the phase has begun
+    first_step: int = 0  # the step at which the phase has begun
     start: int = 0  # the `start` that the phase has given `Run.epochs`
-    backward_passes: int = 0  # since the first `Run.split`
+    backward_passes: int = 0  # the number of backward passes since the first `Run.split`
     is_within_epoch: bool = False  # whether the script has trained in this epoch
     epoch_random: Tree = None  # the RNG state when this epoch of `Run.epochs` began, so that a resume repeats its draws
     gradients: Gradients = Gradients.CLEAN
     has_gathered: bool = False  # whether backward passes may lead through a gather or a synchronised BatchNorm layer
-    norm_names: NormNames = field(default_factory=NormNames)  # the numbers and names of such layers
-    loss_weight: float | None = None  # within such a backward pass of `Run.backward`, the weight of its loss
-    trains_in_eval_mode: bool = False  # whether the last such pass has found no model in training mode
+    norm_names: NormNames = field(default_factory=NormNames)  # the numbers and names of the synchronised layers
+    loss_weight: float | None = None  # within a backward pass that communicates, the weight of its loss
+    trains_in_eval_mode: bool = False  # whether the last pass that communicated had no model in training mode
     has_gathered_outputs: bool = False  # whether a gather has joined rows with gradients since the last loss
     has_late_logs: bool = False  # whether values were logged after the training, which the workers have yet to average
     earlier_entries: Tree = field(default_factory=dict)  # override `state_dict` while an exit saves an earlier state

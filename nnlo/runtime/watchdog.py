@@ -94,7 +94,7 @@ class Watchdog:
         self._interrupted_at = -math.inf
         self.seconds = seconds
         self._other_seconds = max(seconds, MIN_SECONDS)
-        self.name = name  # the rank in words
+        self.name = name  # the rank in words, for the message
         self.ends_job = True
         self.advice = ""
         self.on_check: Callable[[str, float], None] | None = None

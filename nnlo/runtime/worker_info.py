@@ -62,7 +62,7 @@ class WorkerContext:
     def __init__(self, source: Callable[..., WorkerInfo | None], *arguments: int) -> None:
         self._source = source
         self._arguments = arguments
-        self.was_asked = False  # whether `get_worker_info()` has been called in it
+        self.was_asked = False  # whether `get_worker_info()` has been called in this context
 
     def _answer(self) -> WorkerInfo | None:
         self.was_asked = True

@@ -5,8 +5,9 @@ update), the integer buffers, the float buffers (BatchNorm statistics) and final
 whatever an algorithm sends). All are views of one piece of memory, so a message needs no packing. In front of its
 vector, an update may also have the effect of its batches on the statistics (`model/running_statistics.py`).
 
-A custom loop's model may enlarge a buffer with `resize_`. For that, each buffer that nnlo averages is copied twice in a
-step, except the statistics of normalisation layers. On a device, so is any buffer that would be misaligned as a view.
+A custom loop's model may enlarge a buffer with `resize_`, which a view does not allow. So in a loop, each averaged
+buffer has memory of its own, and is copied to and from the arena in each step. Only the statistics of normalisation
+layers stay views. On a device, any buffer that would be misaligned as a view is copied in the same way.
 """
 
 from __future__ import annotations
@@ -47,9 +48,9 @@ HEADER_BYTES = 64
 ALIGNMENT = 64
 #: A device's fast kernels need parameters and buffers at multiples of so many bytes.
 PARAMETER_ALIGNMENT = 16
-#: The numbers that the effect of an update has for each normalisation layer, apart from one for each statistic.
+#: An update's effect has so many numbers for each normalisation layer, plus one for each element of its statistics.
 EFFECT_ROWS = 4
-#: On these, a view can get a storage of its own.
+#: The types of devices on which a view can get a storage of its own, in the same memory.
 _DLPACK_DEVICES = ("cpu", "cuda")
 
 NamedShape: TypeAlias = tuple[str, Sequence[int]]
@@ -73,10 +74,10 @@ class TensorSlot:
 
 @dataclass(frozen=True)
 class Statistic:
-    """Where a running statistic lies: in the float buffers if it has their type, else in the counters.
+    """Where a running statistic lies: in an arena's `buffers` if it has their type, and else in its `counters`.
 
     Attributes:
-        offset: its start in that section, in elements of `dtype`.
+        offset: the start of the statistic within `buffers` or `counters`, in elements of `dtype`.
         is_spread: whether it is a variance or a deviation, and so never negative.
     """
 
@@ -100,9 +101,9 @@ class StateChanges:
 
     Attributes:
         changing: the buffers and frozen parameters that change.
-        exact: those of them that cannot be averaged, since they hold inf or nan, or change their shape.
+        exact: the tensors in `changing` that cannot be averaged, since they hold inf or nan, or change their shape.
         mutated: the trainable parameters that the forward pass changes.
-        sends_mutations: whether their new values travel with the update, which otherwise implies them.
+        sends_mutations: whether the new values of `mutated` travel beside the update. If not, the update implies them.
         spoiled: the names in `exact` that are there only because a forward pass has left inf or nan in them.
     """
 
@@ -123,13 +124,14 @@ class Layout:
         buffers: the float buffers and frozen parameters that change, which workers average; then `mutations`.
         counters: the integer buffers, and the bytes of all other state that changes but cannot be averaged.
         digest: a hash that differs between ranks that built different models; it leaves out the loss modules.
-        mutated: those of `parameters` that the forward pass changes.
-        mutations: if their changes are sent, for each of them the new values and a mask of the changed elements.
+        mutated: the slots in `parameters` that the forward pass changes.
+        mutations: for each slot in `mutated`, a slot in `buffers` with the new values and a mask of the changed
+            elements; empty unless these changes are sent.
         main_dtype: the real type of most trainable weights.
         sharded: the number of trainable weights that torch has sharded, which no message carries.
         counter_shapes: the shapes of the tensors behind `counters`.
-        earlier_digest: the digest of the same model in the run that is resumed or repeated, if that is another.
-        shapes_digest: as `digest`, but of only the shapes of those constants that checkpoints hold.
+        earlier_digest: the digest that the same model had in the run that is resumed or repeated, if it differs.
+        shapes_digest: like `digest`, but constants that checkpoints hold count by type and shape, not by their values.
         norms: the normalisation layers whose statistics follow the batches of all workers.
         keeps_addresses: whether this rank's tensors must stay in their memory, since a CUDA graph may read it.
     """
@@ -161,19 +163,19 @@ class Layout:
 
     @property
     def effect_dtype(self) -> torch.dtype:
-        """The type of an update's effect on the `norms`: that of the widest statistic, and at least float32."""
+        """The type of an update's effect on the `norms`: the widest type of a statistic, and at least float32."""
         dtypes = (statistic.dtype for norm in self.norms for statistic in norm.statistics)
         return reduce(torch.promote_types, dtypes, torch.float32)
 
     @cached_property
     def effect_bytes(self) -> int:
-        """The size of that effect."""
+        """The size in bytes of an update's effect on the `norms`."""
         size = sum(EFFECT_ROWS + sum(statistic.size for statistic in norm.statistics) for norm in self.norms)
         return size * self.effect_dtype.itemsize
 
     @cached_property
     def summand_bytes(self) -> int:
-        """The size of what a worker without a master exchanges for the `norms`: their statistics, and an effect."""
+        """The bytes that a worker without a master exchanges for the `norms`: their statistics, and an effect."""
         size = sum(statistic.size for norm in self.norms for statistic in norm.statistics)
         return size * self.effect_dtype.itemsize + self.effect_bytes
 
@@ -198,7 +200,7 @@ class Layout:
         """The layout of a module. Tied tensors appear once; sparse ones and those that never change are left out.
 
         Args:
-            changes: what its training changes; by default all buffers, and no frozen parameter.
+            changes: what training changes in the module; by default all buffers, and no frozen parameter.
             rename: gives the name that a tensor has in the digest.
 
         Raises:
@@ -359,14 +361,15 @@ def _compute_digest(
 class Arena:
     """The sections of one message, as views of its memory: `header`, `sums`, `counters`, `buffers` and `vector`.
 
-    `payload` are the bytes of the vector, or the compressed data. `body` is all that follows the sums. If the storage
-    is on a device, the header and the sums are not part of it, but lie in `host_storage`, which otherwise is the same.
+    `payload` is the vector as bytes, or the compressed data. `body` is all that follows the sums. The header and the
+    sums are always views of `host_storage`. This is `storage` itself on the CPU, and separate memory on the host if
+    `storage` is on a device.
 
     Args:
         sums: the number of float64 sums.
         storage: uint8, of as many bytes as `Arena.nbytes` says for the other arguments.
         encoded: the size of compressed data in bytes, which then take the place of `vector`; None without compression.
-        is_update: whether it has the section `effect`, which is empty unless the layout has `norms`.
+        is_update: whether the arena has the section `effect`, which is empty unless the layout has `norms`.
     """
 
     vector: Tensor
@@ -409,7 +412,7 @@ class Arena:
 
     @cached_property
     def memory(self) -> memoryview:
-        """The message, as far as the host has it, as a memoryview for packing and unpacking headers."""
+        """`host_storage` as a memoryview, for packing and unpacking headers."""
         return self.host_storage.numpy().data
 
     @cached_property
@@ -466,10 +469,10 @@ def align_up(nbytes: int) -> int:
 
 
 class FlatModel:
-    """Turns the parameters and float buffers of a module into views of two flat vectors, which get their values.
+    """Copies the parameters and float buffers of a module to two flat vectors, and turns them into views of these.
 
     Some tensors cannot be views, and have memory of their own: `cast_parameters` copies to such parameters, and
-    `lend_buffers` to and from such buffers. These are:
+    `lend_buffers` to and from such buffers. The tensors with memory of their own are:
 
     - a parameter of another type than the vector;
     - on a device, a tensor that would be misaligned, or a parameter that would lose its memory format;
@@ -482,7 +485,8 @@ class FlatModel:
     Args:
         vector: memory for the parameters, shape (layout.numel,); may be part of an arena.
         buffers: memory for the float buffers; may be part of an arena.
-        adopts: the module takes over the values in `vector` instead, for a vector that other ranks use as well.
+        adopts: whether the module takes over the values in `vector`, and not the reverse. This is for a vector that
+            other ranks use as well.
 
     Attributes:
         needs_tracking: whether forward passes must run within `track_parameters`.
@@ -537,7 +541,7 @@ class FlatModel:
             buffer.data = buffer.data.contiguous()  # what expand() returns cannot be written to
 
     def _set_apart(self, index: int, own: Tensor) -> None:
-        """Give one of the float buffers the memory `own`, which has its values."""
+        """Make the float buffer number `index` use the memory `own`, which must already hold the buffer's values."""
         owner, name, view = self._float_buffers[index]
         self._float_buffers[index] = (owner, name, own)
         self._apart[index] = (owner, name, own, view)
@@ -552,10 +556,13 @@ class FlatModel:
             parameter.data = self._attached[parameter] = _with_own_storage(view)
 
     def allow_resizing(self, lends: bool = False) -> None:
-        """Give the float buffers memory of their own, which `resize_` can extend; use them only in `lend_buffers`.
+        """Give the float buffers memory of their own, which `resize_` can extend.
 
-        That takes two copies in each step. The statistics of normalisation layers keep their shapes, and stay views.
-        With `lends`, the module's buffers count from now on, as within `lend_buffers`.
+        The module may then run only within `lend_buffers`, which costs two copies in each step. The statistics of
+        normalisation layers keep their shapes, and so stay views.
+
+        Args:
+            lends: Whether the module's buffers hold the valid values from now on, as they do within `lend_buffers`.
         """
         self._are_lent = lends
         for index, (owner, name, view) in enumerate(self._float_buffers):
@@ -572,7 +579,7 @@ class FlatModel:
 
     @contextmanager
     def _use_spare_memory(self) -> Iterator[None]:
-        """A context in which `resize_` can extend the buffers. Those that keep their shapes become views again."""
+        """A context in which `resize_` can extend the buffers. A buffer that keeps its shape becomes a view again."""
         moved = []
         for owner, name, spare, view in self._spares:
             buffer = getattr(owner, name)
@@ -588,7 +595,10 @@ class FlatModel:
 
     @contextmanager
     def lend_buffers(self) -> Iterator[None]:
-        """A context in which the module's float buffers count, and `gather` copies them; outside, `buffers` does."""
+        """A context in which the module's float buffers hold the valid values. Outside it, the vector `buffers` does.
+
+        The values are copied to the module on entry, and back on exit or by `gather`.
+        """
         self.write_float_buffers()
         self._are_lent = True
         try:
@@ -605,7 +615,7 @@ class FlatModel:
         _copy_pairs([(own.data, view) for own, view in pairs])  # unseen by autograd, as the change of a view is
 
     def read_buffers(self) -> Tensor:
-        """Return `buffers`. Within a pass, it first gets what the pass has left in buffers with memory of their own."""
+        """Return `buffers`. Within `lend_buffers`, first update it from the buffers that have memory of their own."""
         if self._are_lent:
             places = (*self._apart.values(), *self._spares)
             pairs = [(view, getattr(owner, name)) for owner, name, _, view in places]
@@ -613,7 +623,7 @@ class FlatModel:
         return self.buffers
 
     def unshare(self) -> None:
-        """Give new memory to the parameters and integer buffers that are no views, if another role uses the old."""
+        """Give new memory to the integer buffers and the parameters that are no views, as another role uses theirs."""
         if self.layout.keeps_addresses:  # the roles then take turns with one memory
             return
         for tensor in (*self._cast, *(getattr(owner, name) for owner, name, _, _ in self._integer_buffers)):
@@ -623,10 +633,10 @@ class FlatModel:
                 owner.flatten_parameters()
 
     def gather(self, counters: Tensor) -> None:
-        """Copy the integer buffers to `counters` (int64), and make sure that `buffers` holds the float ones.
+        """Copy the integer buffers to `counters` (int64), and make sure that `buffers` holds the float buffers.
 
-        Most modules update a buffer in place. If one has assigned a new tensor instead, its values are copied to
-        `buffers`.
+        Most modules update a buffer in place. If a module has assigned a new tensor instead, the tensor's values are
+        copied to `buffers`.
         """
         for current, words in self._pair_counters(counters):
             if _is_integer(current):
@@ -637,7 +647,7 @@ class FlatModel:
         self.gather_float_buffers()
 
     def gather_float_buffers(self) -> None:
-        """Make sure that `buffers` holds the float buffers, also those to which the module has assigned a tensor."""
+        """Make sure that `buffers` holds the float buffers, even if the module has replaced a buffer's tensor."""
         for owner, name, view in self._float_buffers:
             current = getattr(owner, name)
             if _has_shape(current, view.shape) and current.data_ptr() != view.data_ptr():
@@ -649,7 +659,10 @@ class FlatModel:
         self.read_buffers()
 
     def list_counter_places(self, with_norms: bool) -> list[tuple[nn.Module, str]]:
-        """The submodule and the name of each integer buffer; the counts of the layout's `norms` only `with_norms`."""
+        """Return the submodule and the name of each integer buffer.
+
+        The batch counters of the layout's `norms` are included only `with_norms`.
+        """
         counts = () if with_norms else {norm.count for norm in self.layout.norms}
         return [(owner, name) for owner, name, slot, _ in self._integer_buffers if slot.offset not in counts]
 
@@ -663,7 +676,7 @@ class FlatModel:
                 current.detach().copy_(data.view(current.dtype).view(current.shape))
 
     def _pair_counters(self, counters: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Each tensor of the module that still fits its part of `counters`, with that part."""
+        """Yield each integer buffer that still has its shape of the layout, with its part of `counters`."""
         for owner, name, slot, shape in self._integer_buffers:
             if _has_shape(current := getattr(owner, name), shape):
                 yield current, slot.view(counters)
@@ -686,22 +699,23 @@ class FlatModel:
         _copy_pairs([(as_real(parameter.data), view) for parameter, view in self._cast.items()])
 
     def store_parameters(self) -> None:
-        """Copy to the vector the parameters that have memory of their own, or to whose `data` a step has assigned."""
+        """Copy to the vector each parameter that has memory of its own, or whose `data` a step has replaced."""
         _copy_pairs([(view, as_real(parameter.data)) for parameter, view in self._cast.items()])
         for parameter, view in self._attached.items():
             if parameter.data_ptr() != view.data_ptr():
                 parameter.data = view.copy_(parameter.detach())
 
     def clear_mutations(self) -> None:
-        """Forget what forward passes have changed in the trainable parameters; called before those of an update."""
+        """Forget what forward passes have changed in the trainable parameters. Call this when an update begins."""
         for mutation in self._mutations:
             mutation.zero_()
 
     @contextmanager
     def track_parameters(self) -> Iterator[None]:
-        """Around a forward and backward pass: bring the parameters up to date, and keep what it changes in them.
+        """The context for a forward and backward pass, which keeps the module's parameters and the vector in step.
 
-        If changes are sent, they are moved to `layout.mutations`, and reach the vector with the step.
+        On entry, the parameters get the vector's values. On exit, the vector gets what the forward pass has changed in
+        the parameters. If the layout has `mutations`, the changes go there instead, and reach the vector with the step.
         """
         self.cast_parameters()
         originals = [as_real(parameter.data).clone() for parameter, _ in self._mutated]
@@ -748,9 +762,10 @@ def _is_aligned(view: Tensor) -> bool:
 
 
 def _can_be_view(parameter: Tensor, view: Tensor, is_recurrent: bool) -> bool:
-    """Whether a device computes as fast with `view`. cuDNN wants the weights of a recurrent layer in its own order.
+    """Whether `view` can replace the memory of `parameter` without an error or a loss of speed.
 
-    A CPU takes any address, except for pairs of float64, which may be read as complex numbers.
+    A CPU takes any address, except for pairs of float64, which may be read as complex numbers. A device needs an
+    aligned address and the same strides, and cuDNN wants the weights of a recurrent layer in an order of its own.
     """
     if parameter.dtype != view.dtype:
         return False

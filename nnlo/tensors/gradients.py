@@ -16,8 +16,8 @@ from nnlo.torch_compat import copy_all
 class GradientVector:
     """The `.grad` of some parameters, and a flat vector that shares no memory with them.
 
-    If it `marks_rows`, the rows that a sparse gradient lacks are marked as missing, and a row of zeros stays one of its
-    rows. SparseAdam moves only those. Otherwise, its rows are those that are not 0.
+    SparseAdam moves only the rows that a sparse gradient has. With `marks_rows`, the vector marks the other rows as
+    missing, so that a row of zeros stays in the gradient. Without it, the gradient gets the rows that are not 0.
 
     Attributes:
         parameters: The given parameters that have elements.
@@ -71,13 +71,13 @@ class GradientVector:
             parameter.grad = None
 
     def find_marked(self, candidates: Sequence[int]) -> set[int]:
-        """Those of these parameters that the vector marks as missing."""
+        """Return the numbers among `candidates` whose parameters the vector marks as having no gradient."""
         marks = find_missing([self._views[index] for index in candidates])
         return {index for index, is_marked in zip(candidates, marks, strict=True) if is_marked}
 
     @torch.no_grad()
     def unpack(self, missing: Collection[int] = ()) -> None:
-        """Give each parameter its part of the vector as `.grad`, and None to those with the numbers `missing`."""
+        """Give each parameter its part of the vector as `.grad`; None if the parameter's number is in `missing`."""
         views = []
         gradients = []
         for index, parameter in enumerate(self.parameters):

@@ -91,7 +91,7 @@ def _argument_for(signature: Any) -> Any:
 
 
 class MpiGroup:
-    """The collectives of a communicator: MPI's own in `log`, and those of long vectors in `ring`."""
+    """The collectives of a communicator. `log` starts MPI's own collectives, and `ring` takes the long vectors."""
 
     def __init__(self, comm: Any, peers: Sequence[int], engine: ProgressEngine, name: tuple[object, ...]) -> None:
         self.log = CollectiveLog(comm, frozenset(peers), engine)
@@ -125,12 +125,12 @@ class MpiGroup:
         return collective
 
     def _gather_directly(self, local: Tensor, table: Tensor) -> MpiCollective:
-        """An allgather in one round. MPI's own passes the rows on from rank to rank, but its all-to-all does not."""
+        """An allgather in one round, by an all-to-all. MPI's allgather would pass the rows on from rank to rank."""
         copies = _as_array(local)[None].repeat(self._size, axis=0)
         return self.log.add("Ialltoall", copies, _as_array(table))
 
     def _sum(self, memory: Tensor, dtype: torch.dtype) -> Waitable:
-        """MPI's own sum, in `dtype`. Where that needs a copy of `memory`, it reuses the buffer of an earlier sum."""
+        """Start MPI's own all-reduce, in `dtype`. A copy of `memory`, if one is needed, reuses an earlier buffer."""
         borrowed: list[Tensor] = []
 
         def copy() -> Tensor:

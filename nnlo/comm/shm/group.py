@@ -33,12 +33,12 @@ from nnlo.tensors.rows import Bytes
 
 C = TypeVar("C", bound="ShmCollective")
 
-#: A notice carries the number of its collective and, in higher bits, of the first that its sender has not finished.
+#: A notice has the number of its collective in the low bits, and above them its sender's first unfinished collective.
 NUMBER_BITS = 32
 NUMBER_MASK = (1 << NUMBER_BITS) - 1
-#: An allreduce in which each rank would have to read at most this many bytes of others is done without slices.
+#: If the other ranks' vectors have at most this many bytes together, an allreduce is done without slices.
 SHORT = 1 << 19
-#: From this size on, a shared part takes the memory of the longest part so far.
+#: From this size on, `share` borrows as much memory as for the longest part so far, so that the memory is reused.
 _LONG_PART_BYTES = 1 << 20
 
 
@@ -103,7 +103,7 @@ class SharedGroup(SharedCollectives):
         return self._begin(ShmSum(self, memory, samples))
 
     def share(self, nbytes: int, write: Callable[[Bytes], None]) -> SharedParts:
-        # Lent memory is kept for each size. So there are four sizes between powers of two, and long parts share one.
+        # `borrow` keeps memory for each size, so sizes are rounded up: to four steps between two powers of two.
         step = 1 << max(0, nbytes.bit_length() - 3)
         room = -(-nbytes // step) * step
         if room >= _LONG_PART_BYTES:
@@ -165,7 +165,7 @@ class SharedGroup(SharedCollectives):
             link.send_notice(notice, segment)
 
     def borrow(self, number: int, dtype: torch.dtype, shape: tuple[int, ...]) -> Tensor:
-        """Shared memory of this type and shape, not reused until all ranks have finished the collective."""
+        """Return shared memory of this type and shape, which is reused once all ranks finish collective `number`."""
         self._finished_by[self.rank] = self._finished
         while self._borrowed and self._borrowed[0][0] < min(self._finished_by):
             memory = self._borrowed.popleft()[1]
@@ -180,7 +180,7 @@ class SharedGroup(SharedCollectives):
 
 
 class ShmCollective(Waitable):
-    """The next collective of a group; `done`: whether it is complete. Creating it publishes this rank's data."""
+    """The next collective of a group. Creating it publishes this rank's data, and `done` says if it is complete."""
 
     wakes = True
 
@@ -252,8 +252,9 @@ class ShmSum(ShmCollective):
 class ShmHostSum(ShmCollective):
     """This host's part in a sum of `memory` over several hosts.
 
-    Each rank adds one slice of all vectors to that of the first rank, which is `total`. Once `is_summed`, the first
-    rank adds what the other hosts have, and calls `hand_out`. It is done when the others have copied the result.
+    `total` is the vector of the host's first rank. Each rank adds one slice of the other vectors to `total`. Once
+    `is_summed`, the first rank adds the sums of the other hosts, and calls `hand_out`. The collective is done on the
+    first rank when all other ranks have copied the result.
     """
 
     def __init__(self, group: SharedGroup, memory: Tensor) -> None:

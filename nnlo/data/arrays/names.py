@@ -1,17 +1,22 @@
-"""The names that data give to their columns and dimensions, and how those of two sets of data differ.
+"""Compares the names that two sets of data give to their columns, their dimensions and the values along these.
 
-Names consist of JSON values, since ranks exchange them and the provenance of weights stores them.
+A model knows its inputs only by position. If the validation data have the columns (y, x) and the training data (x, y),
+no shape differs, and the result is wrong all the same. So nnlo keeps the names of the training data as `DataNames`.
+These consist of JSON values, since ranks exchange them and the provenance of weights stores them.
 
-A resumed run is told if a coordinate has the same values in another order, is sorted differently, or has other texts.
-Other numbers in the same direction are no difference, nor is another name for the samples' dimension.
+Columns are put in order. A validation, an evaluation, a prediction or a further training that finds the training's
+columns in another order reads them in the training's order (`find_trained_order`). This holds for tables, for columns
+that an option picks, for the blocks of a pandas store, and for the fields of a compound dataset that a user's function
+gets.
 
-If your own `load_data`, or a function from a model file's `get_features()` or `get_labels()`, transforms an array, nnlo
-compares the names as they are stored. Files that are read alike are refused if they have the same dimensions, or
-the same values of a coordinate, in different orders: only a `load_data` could tell them apart.
+Other differences are reported (`find_difference`). A coordinate, which is the values along a dimension, differs if it
+has the same values in another order, is sorted in another direction, or has other texts. Other numbers in the same
+direction are no difference, and neither is another name for the dimension of the samples.
 
-The same columns in another order are read in the order of the training: by a validation, an evaluation, a prediction,
-and a further training of the model. This holds for tables, for the columns that an option picks, for the blocks of a
-pandas store, and for the fields of a compound dataset that a function of yours gets.
+The names are compared as they are stored, even if the user's `load_data`, or a function from a model file's
+`get_features()` or `get_labels()`, transforms an array. Files that are read alike are refused if they have the same
+dimensions, or the same values of a coordinate, in different orders (`find_transposed`): only a `load_data` could tell
+such files apart.
 """
 
 from __future__ import annotations
@@ -47,9 +52,9 @@ class ArrayNames(TypedDict, total=False):
     columns: list[str]
     #: The fields of a compound dataset that a function of the user's gets.
     fields: list[str]
-    #: The dimensions, with that of the samples first.
+    #: The names of the dimensions, beginning with the dimension of the samples.
     dimensions: list[str]
-    #: The coordinate of each dimension that has one, except for that of the samples.
+    #: The coordinates by the names of their dimensions. The dimension of the samples is left out.
     coordinates: dict[str, Coordinate]
 
 
@@ -72,7 +77,12 @@ class Difference(NamedTuple):
 
 
 def name_dimensions(dimensions: Sequence[str], coordinates: Mapping[str, Any]) -> ArrayNames:
-    """The names of an array with these dimensions, the samples' first; `coordinates` has the values of some."""
+    """Return the names of an array; empty if its samples are single numbers, or if no dimension has a name.
+
+    Args:
+        dimensions: The name of each dimension, beginning with the dimension of the samples.
+        coordinates: The values along a dimension, for each dimension that has such values.
+    """
     if len(dimensions) < 2 or not any(dimensions):
         return {}
     summaries = {name: _summarize(coordinates[name][:]) for name in dimensions[1:] if name in coordinates}
@@ -114,13 +124,16 @@ def _list(items: Any) -> str:
 
 
 def _have_same_names(columns: Sequence[str], known: Sequence[str]) -> bool:
-    """Whether `columns` can be matched with `known` by name. 0, 1, 2 are positions: pandas gives any array these."""
+    """Whether `columns` are the `known` names, in any order.
+
+    The names 0, 1, 2 and so on do not count as names, since pandas gives them to the columns of any array.
+    """
     are_positions = list(columns) == [str(position) for position in range(len(columns))]
     return sorted(columns) == sorted(known) and not are_positions
 
 
 def find_order(columns: Sequence[str], wanted: Sequence[str]) -> list[int]:
-    """The positions at which to take `columns` to get `wanted`; their own order if the two have other names."""
+    """Return the position in `columns` of each `wanted` name; 0, 1, 2 and so on if the lists have other names."""
     if not _have_same_names(columns, wanted):
         return list(range(len(columns)))
     positions: defaultdict[str, deque[int]] = defaultdict(deque)  # a name may occur twice
@@ -130,22 +143,26 @@ def find_order(columns: Sequence[str], wanted: Sequence[str]) -> list[int]:
 
 
 def find_trained_order(known: DataNames, key: str, columns: Sequence[str] = ()) -> Sequence[str]:
-    """The order that the columns or fields of the array `key` have in the `known` names; empty if there is none.
+    """Return the columns or fields of an array in the order of the training; empty if the training had no such names.
 
-    If only another array has these `columns`, its order counts: a table has another key in a dict than in a file.
+    Args:
+        known: The names of the training data.
+        key: The key of the array in `known`.
+        columns: The array's own columns. If only another array in `known` has these columns, its order is returned,
+            since a table has another key in a dict than in a file.
     """
     orders = [names.get("columns") or names.get("fields", []) for names in (known.get(key, {}), *known.values())]
     return next((order for order in orders if columns and _have_same_names(columns, order)), orders[0])
 
 
 def find_labels_key(known: DataNames) -> str:
-    """The key that labels with named columns or fields have in the `known` names: they follow all inputs."""
+    """Return the key of the labels in `known`, if they have named columns or fields. Labels follow all inputs."""
     tables = [int(key) for key, names in known.items() if key.isdecimal() and names.keys() & {"columns", "fields"}]
     return str(max([1, *tables]))
 
 
 def has_other_order(names: DataNames, known: DataNames) -> bool:
-    """Whether an array has the columns or fields of a `known` array in another order."""
+    """Whether an array in `names` has the same columns or fields as an array in `known`, but in another order."""
     for key, own in names.items():
         columns = own.get("columns") or own.get("fields", [])
         wanted = find_trained_order(known, key, columns)
@@ -155,10 +172,14 @@ def has_other_order(names: DataNames, known: DataNames) -> bool:
 
 
 def find_difference(names: DataNames, known: DataNames, subject: str, source: str) -> Difference | None:
-    """Compare the arrays for which two sets of data both have names.
+    """Compare the names of two sets of data, for each array that has names in both sets.
 
-    Returns the first other order, or else the first other difference, if there is one. Its message calls the data of
-    `names` the `subject`, and those that they should match the `source`.
+    Args:
+        names: The names to check. The message calls their data `subject`.
+        known: The names to match. The message calls their data `source`.
+
+    Returns:
+        The first difference that is only another order, or else the first difference of any kind; None if all agree.
     """
     differences = []
     for key, own in names.items():
@@ -170,7 +191,10 @@ def find_difference(names: DataNames, known: DataNames, subject: str, source: st
 
 
 def find_transposed(files: Sequence[tuple[str, DataNames]], known: DataNames, source: str) -> str:
-    """The message for the first file with the `known` dimensions or coordinates in another order; or empty."""
+    """Return a message on the first file that has the `known` dimensions or coordinate values in another order.
+
+    The message calls the data of `known` the `source`. It is empty if there is no such file.
+    """
     for file, names in files:
         for key, own in names.items():
             dimensions, wanted = own.get("dimensions", []), known.get(key, {}).get("dimensions", [])
@@ -186,7 +210,7 @@ def find_transposed(files: Sequence[tuple[str, DataNames]], known: DataNames, so
 
 
 def _is_transposed(dimensions: list[str], known: list[str]) -> bool:
-    """Whether the same dimensions are in another order. That of the samples often has another name in each set."""
+    """Whether the same dimensions are in another order. The samples' dimension may have another name in each set."""
     return dimensions[1:] != known[1:] and any(sorted(dimensions[first:]) == sorted(known[first:]) for first in (0, 1))
 
 

@@ -24,13 +24,17 @@ from nnlo.tensors.structure import Inputs
 
 @dataclass(frozen=True)
 class Batch:
-    """Features and labels with their samples along axis 0, or any other batch, whole, in `x`; `y` is then None.
+    """A batch as tensors, or a worker's part of a batch.
 
-    If the samples could not be read, `x` and `y` are empty, `samples` still counts them, and `fault` says why.
-    In a part of a batch, `first_row` is the place of the first sample in the whole batch.
-    `whole_samples` is the size of the whole batch if the part was cut from its rows, and else 0.
-    `missing` counts the samples that a `collate_fn` has left out, which are not among the `samples`.
-    `make_whole` returns the global batch, for a loader that `keeps_whole`.
+    Attributes:
+        x: The features, with their samples along axis 0. For a batch that is no pair (x, y), the whole batch.
+        y: The labels, with their samples along axis 0; None if `x` is the whole batch.
+        samples: The number of samples, even if they could not be read.
+        fault: Why the samples could not be read, in which case `x` and `y` are empty; else None.
+        first_row: For a part, the row of its first sample in the global batch.
+        missing: The number of samples that a `collate_fn` has left out. `samples` does not count them.
+        whole_samples: The size of the global batch, if the part was cut from the global batch's rows; else 0.
+        make_whole: Returns the global batch, if the loader `keeps_whole`.
     """
 
     x: Any
@@ -113,7 +117,7 @@ class BatchLoader(ABC):
         return batch
 
     def read_whole(self, epoch: int, k: int, part: Batch, submit: Submit) -> PendingBatch:
-        """All rows of batch k, after a step has got this worker's `part` of it, and perhaps changed that in place."""
+        """Read all rows of batch k, after a step has got this worker's `part` and may have changed it in place."""
         assert part.make_whole is not None
         return PendingBatch([], part.make_whole)
 
@@ -127,7 +131,7 @@ class BatchLoader(ABC):
 
     @property
     def fixed_samples(self) -> int:
-        """The number of samples, if none ever changes and a batch only stacks those of `list_keys`; else 0."""
+        """The number of samples, if they never change and a batch is just the stack of its `list_keys`; else 0."""
         return 0
 
     def list_keys(self, epoch: int, k: int) -> Any:
@@ -171,7 +175,7 @@ def pair_batch(x: Tensors | dict[str, Tensor], y: Tensors, samples: int, first_r
 
 
 def labels_dtype(model_dtype: torch.dtype) -> torch.dtype:
-    """The dtype of labels that are floats: narrower ones would round the numbers of classes."""
+    """The dtype of labels that are floats: at least float32, since a narrower type would round class numbers."""
     return torch.float64 if model_dtype == torch.float64 else torch.float32
 
 

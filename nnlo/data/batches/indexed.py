@@ -92,7 +92,7 @@ class IndexedLoader(BatchLoader):
         self._preloads = data.preloading > 0
         self._input_keys = list_input_keys(data)
         self._pending_windows: dict[_Place, list[int]] = {}
-        self._assemblies: dict[_Place, _Assembly] = {}  # of those pending batches that are large
+        self._assemblies: dict[_Place, _Assembly] = {}  # of the pending batches that are large
         self._sample_bytes = 0  # known from the first batch on
         self._usual_rows: slice | None = None  # the rows of a full batch whose windows this worker reads
         self._span_table = lru_cache(maxsize=4 * order.streams)(lambda window: SpanTable(order.spans(window)))
@@ -104,7 +104,7 @@ class IndexedLoader(BatchLoader):
         return self._assemble(*self._locate(epoch, k)) if k < self._order.batches else None
 
     def _locate(self, epoch: int, k: int) -> tuple[list[WindowSlice], int]:
-        """Where the windows have this worker's rows of a batch, and the first of these rows."""
+        """Return the slices of windows that hold this worker's rows of batch k, and its first row in the batch."""
         if self.cut is None or self.cut.sizes is None:
             samples = self.batch_size(k)
             rows = self._own_rows(epoch, k, samples)
@@ -180,7 +180,7 @@ class IndexedLoader(BatchLoader):
         return self._assemble(pieces, first_row)
 
     def _is_in_buffer(self, piece: WindowSlice, read: PendingWindow) -> bool:
-        """Whether the buffer has had the window of a piece ever since `read`; else it starts to read the window."""
+        """Whether the window of `piece` has stayed in the buffer since `read`. If it is gone, start to read it."""
         return self._buffer.start_reading(piece.window, ()) is read
 
     def batch_size(self, k: int) -> int:
@@ -343,7 +343,7 @@ class BatchMemory:
     """
 
     def __init__(self) -> None:
-        self.device = HOST  # where the batches go; blocks are pinned if it has streams
+        self.device = HOST  # where the batches go; blocks are pinned if this device has streams
         # By the bytes of a sample. A block may return during a garbage collection, where a lock could deadlock.
         self._spares: dict[int, deque[HostBlock]] = {}
 

@@ -24,7 +24,7 @@ class SampleCounter:
     """Counts the samples in the results of one `collate_fn`. Each process that collates has a counter of its own."""
 
     def __init__(self) -> None:
-        self.is_new = True  # until it has seen a batch
+        self.is_new = True  # whether the counter has not seen a batch yet
         self._must_guess = False
         #: By their places in `list_lengths`, what each sample adds to the lengths that count the samples.
         self._units: dict[int, int] | None = None

@@ -1,4 +1,4 @@
-"""The batches of a map-style dataset by their numbers: a pure function of seed, epoch and number."""
+"""Reads the batches of a map-style dataset. The samples of a batch follow from the seed, the epoch and its number."""
 
 from __future__ import annotations
 
@@ -86,7 +86,10 @@ class DatasetOrder(BatchOrder):
 
 
 class SampledOrder(BatchOrder):
-    """The batches that a sampler chooses. With the `turn` (i, n), as on a node of a graph, only i, i + n, ..."""
+    """The batches that a sampler chooses.
+
+    With the `turn` (i, n), the order has only the sampler's batches i, i + n, i + 2n and so on, as for a gossip node.
+    """
 
     def __init__(self, sampler: SampledEpochs, seed: int, trains: bool = True, turn: tuple[int, int] = (0, 1)) -> None:
         self._sampler = sampler
@@ -106,14 +109,14 @@ class SampledOrder(BatchOrder):
 
 
 def make_evaluation_order(data: DatasetData, index: SampleIndex, seed: int) -> BatchOrder:
-    """The order of a pass that does not train: that of the dataset, or of its sampler's first epoch."""
+    """Return the order of a pass that does not train: the dataset's own order, or its sampler's first epoch."""
     if data.sampler:
         return SampledOrder(data.sampler, seed, trains=False)
     return DatasetOrder(data, index, seed, trains=False)
 
 
 def count_epoch(data: DatasetData, samples: int, trains: bool = True) -> tuple[int, int]:
-    """The batches that an epoch makes of so many samples, and the samples in them."""
+    """Return the number of batches in an epoch over so many `samples`, and the number of samples that they use."""
     if data.drop_last or (trains and data.drops_last_in_training):
         return samples // data.batch_size, samples - samples % data.batch_size
     if trains and data.joins_single_sample:
@@ -139,10 +142,10 @@ class DatasetLoader(BatchLoader):
 
     Args:
         dtype: The model's type, to which the floats of numpy arrays are cast.
-        stride: The number of workers in lockstep. Each is assigned an `even_share` of the numbers; these are mapped to
-            the order in such a way that the workers take consecutive batches in each step.
+        stride: The number of workers in lockstep. Each worker is assigned an `even_share` of the batch numbers. The
+            numbers are mapped to `order` so that the workers take consecutive batches in each step.
         may_draw: Whether the dataset may draw random numbers.
-        locator: Places the batches in the training; None if they are for something else.
+        locator: Tells the user's code where in the training a batch is; None if the batches are not for training.
         reading: How to seed samples and collate micro-batches; None if neither is needed.
     """
 
@@ -170,7 +173,7 @@ class DatasetLoader(BatchLoader):
         return self.order.rows(epoch, self._position(epoch, k))
 
     def _own_keys(self, epoch: int, k: int) -> Any:
-        """The keys of this worker's samples in batch k. With a `reading`, they are `PartKeys`, which read by it."""
+        """Return the keys of this worker's samples in batch k; with a `reading`, as `PartKeys` that follow it."""
         keys = self.list_keys(epoch, k)
         rows = self._own_rows(epoch, k, len(keys), keys)
         sorting = self.cut.sizes.argsort(keys) if self.cut and self.cut.sizes else None
@@ -188,7 +191,7 @@ class DatasetLoader(BatchLoader):
 
     def _seed(self, epoch: int, k: int) -> int:
         """The seed of the dataset's random draws, which differs between the parts of a split batch."""
-        if self.reading and self.reading.is_seeded:  # only `set_epoch` draws from it, before whichever batch is first
+        if self.reading and self.reading.is_seeded:  # samples have their own seeds, so only `set_epoch` uses this seed
             return self.order.seed(epoch, -1)
         seed = self.order.seed(epoch, self._position(epoch, k))
         return seed if self.reading and self.reading.is_for_team else seed + self._first_row(epoch, k)
@@ -210,7 +213,7 @@ class DatasetLoader(BatchLoader):
             return self._make_batch(collated, len(keys), self._first_row(epoch, k))
 
     def read_whole(self, epoch: int, k: int, part: Batch, submit: Submit) -> PendingBatch:
-        self._uncut = self._uncut or replace(self)  # the cut is no field
+        self._uncut = self._uncut or replace(self)  # `cut` is no field, so the copy reads all rows
         return self._uncut.read_ahead(epoch, k, (), submit)
 
     def count_samples(self, epoch: int, k: int) -> int:
@@ -249,7 +252,7 @@ class DatasetLoader(BatchLoader):
         self._requests.clear()
 
     def _take_request(self, epoch: int, k: int) -> Future[Any]:
-        """The request for batch k to a loader process, which is made unless `preload` has made it."""
+        """Return the request for batch k that `preload` has sent to a loader process, or else send it now."""
         if (epoch, k) in self._requests:
             return self._requests.pop((epoch, k))
         seed = self._seed(epoch, k)
@@ -257,7 +260,7 @@ class DatasetLoader(BatchLoader):
         return self._choose_pass(epoch, k, info).submit(k, "read_for", info, self._own_keys(epoch, k), seed)
 
     def _choose_pass(self, epoch: int, k: int, info: WorkerInfo | None) -> LoaderPass:
-        """The loader processes for batch k. They have not read it before, since reading may change the dataset."""
+        """Return loader processes that have not read batch k yet, since reading may change their datasets."""
         begin_pass = partial(self.data.processes.begin_pass, self.data.process_seed)
         if epoch not in self._passes or k in self._passes[epoch][1]:
             if info is not None:
@@ -278,9 +281,12 @@ class DatasetLoader(BatchLoader):
 def join_collations(
     collations: Collations, reading: Reading, given: int, first_row: int, adopt: Callable[[Any, int], Batch]
 ) -> Batch:
-    """The batch of what the user's `collate_fn` has made of `given` samples, some of which it may have left out.
+    """Build one `Batch` from the micro-batches that the user's `collate_fn` has made of a worker's part.
 
-    `adopt` makes a batch of one result of `collate_fn` and its number of samples.
+    Args:
+        given: The number of samples in the part. `collate_fn` may have left some of them out.
+        first_row: The row of the global batch at which the part begins.
+        adopt: Makes a `Batch` of one result of `collate_fn` and its number of samples.
     """
     sizes = [rows.stop - rows.start for rows in collations.rows]
     batches = list(map(adopt, collations.batches, sizes))

@@ -38,10 +38,10 @@ class Collations(NamedTuple):
     Attributes:
         whole: The whole part, if `Reading.keeps_whole`.
         batches: The micro-batches that have a sample.
-        rows: For each, its first row in the part, and as many rows as it has samples.
+        rows: For each micro-batch, a slice that begins at its first row in the part, and is as long as the micro-batch.
         fallback: If `batches` are rows of the whole part, the micro-batches that were collated apart.
         kept: The number of samples in `whole`, if `collate_fn` has dropped some.
-        is_dummy: Whether it has dropped all, so that `whole` is made of other samples of the global batch.
+        is_dummy: Whether `collate_fn` has dropped all samples, so that `whole` has other samples of the global batch.
     """
 
     whole: Any
@@ -53,7 +53,7 @@ class Collations(NamedTuple):
 
 
 class _Collator(NamedTuple):
-    """What counts the kept samples: the user's functions, whose calls `nnlo check` does not record, and a counter."""
+    """The user's functions and a counter, for counting kept samples by calls that `nnlo check` does not record."""
 
     get_samples: GetSamples
     collate: Collate
@@ -69,10 +69,10 @@ class Reading:
         has_own_collation: Whether the user's code makes the batches, in the place of torch's `default_collate`.
         takes_batches: Whether the dataset is indexed with all keys of a batch at once, as for `batch_size=None`.
         has_getitems: Whether the dataset has a method that reads several samples in one call.
-        size: The most samples that such a dataset, or the user's `collate_fn`, gets at once; None for the whole part.
+        size: The most samples that one call of the dataset or of the user's `collate_fn` gets; None for the whole part.
         keeps_whole: Whether the whole part is collated in any case, as a custom loop needs it.
         is_fixed: The option `fixed_micro_batches`, with which each micro-batch has to be collated by itself.
-        cuts_rows: Whether the micro-batches are the rows of the whole part, if that has a row for each sample.
+        cuts_rows: Whether to cut the micro-batches from the collated part, provided that it has a row for each sample.
         is_for_team: Whether the parts of a batch are read by `TeamKeys`.
     """
 
@@ -97,14 +97,14 @@ class Reading:
 
 
 def has_getitems(dataset: Any) -> bool:
-    """Whether a dataset has a `__getitems__`, other than that of a `Subset`, which only passes the keys on."""
+    """Whether a dataset has a `__getitems__`. The method of a `Subset` does not count: it only passes keys on."""
     while getattr(type(dataset), "__getitems__", None) is Subset.__getitems__:
         dataset = dataset.dataset
     return bool(getattr(dataset, "__getitems__", None))
 
 
 def take_keys(keys: Any, rows: slice, sorting: Rows | None) -> Any:
-    """These `rows` of a batch's keys. If the batch is sorted by size, they count in the order of `sorting`."""
+    """Return the `keys` in the slice `rows`. With `sorting`, the keys are first put into that order by size."""
     return keys[rows] if sorting is None else reorder(keys, sorting[rows])
 
 
@@ -114,7 +114,7 @@ class PartKeys(list[Any]):
     Args:
         keys: The keys of the global batch.
         rows: The worker's slice of them.
-        seed: The seed of the global batch. A sample's seed is the sum of this and its row among `keys`.
+        seed: The seed of the global batch. A sample's seed is `seed` plus the sample's row in `keys`.
         sorting: If the batch is sorted by size, the rows of `keys` in that order. `rows` then counts in that order.
     """
 
@@ -213,7 +213,8 @@ class PartKeys(list[Any]):
         if not present:
             return None, 0
         counter = self._collator.counter
-        # The first batch shows how to count, and that must not advance a dataset. A collate_fn may change its samples.
+        # The counter learns from the first batch by collating its samples again. Reading them again could advance the
+        # dataset, and a collate_fn may change its samples, so they are copied.
         spare = copy_samples(samples) if counter.is_new and self._is_list(samples, given) else None
         try:
             batch = self._collate(collate, samples, rows)

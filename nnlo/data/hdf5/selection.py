@@ -1,4 +1,9 @@
-"""Selects the arrays of an HDF5 file that hold the features, the labels or the weights of the samples."""
+"""Selects the arrays of an HDF5 file that hold the features, the labels or the weights of the samples.
+
+An `ArraySpec` is what the user has asked for, and holds for all files. An `ArrayFinder` looks a spec up in one open
+file, and returns an `ArraySelection`, which reads and assembles the rows. `describe_layout` sums up the selections of a
+file, so that files can be compared.
+"""
 
 from __future__ import annotations
 
@@ -43,14 +48,14 @@ FEATURES_FLAG = "--features-name"
 LABELS_FLAG = "--labels-name"
 WEIGHTS_FLAG = "--sample-weights-name"
 SIZES_FLAG = "--sample-sizes"
-#: By the flag that names a dataset: its default, and the flag that picks columns from it.
+#: For each flag that names a dataset: the default name, and the flag that picks columns from the dataset.
 _DEFAULT_NAMES = {FEATURES_FLAG: "features", LABELS_FLAG: "labels"}
 _COLUMNS_FLAGS = {FEATURES_FLAG: "--feature-columns", LABELS_FLAG: "--label-columns"}
 _COLUMNS_FLAGS |= {WEIGHTS_FLAG: WEIGHTS_FLAG, SIZES_FLAG: SIZES_FLAG}
 _RECIPES = "the manual's 'Other layouts of HDF5 files'"
-#: The way to read files whose samples are not the rows of their datasets.
+#: The advice for files whose samples are not the rows of their datasets.
 OTHER_LAYOUTS = f"write a Dataset or a load_data(), as in {_RECIPES}"
-#: The layouts in which a dataset is missing although its name is right.
+#: The advice for files that lack a dataset although the user has given the right name.
 SCATTERED_SAMPLES = f"for a group for each sample, or labels in a second file, see {_RECIPES}"
 
 
@@ -59,16 +64,18 @@ class ArraySpec:
     """Where to find the features, the labels or the weights in any file.
 
     Attributes:
-        name: A dataset, several with commas between them, a group of datasets or a table.
-        flag: The flag that sets `name`.
-        prefix: What the flag for the name begins with instead, such as "--val-" in the validation set.
+        name: The name of a dataset, of a group of datasets or of a table; or several names with commas between them.
+        adaptor: The user's function that transforms the arrays after they are read; None if there is none.
+        flag: The flag that sets `name`, such as `FEATURES_FLAG`. It also tells what the arrays are for.
+        columns: The columns to pick, if `name` is a table.
+        prefix: Replaces the "--" of `flag` in messages, such as "--val-" for the validation set.
         trained_order: The order in which to read the fields of a compound dataset, or the columns of a pandas block.
     """
 
     name: str
-    adaptor: Adaptor | None  # the user's function for what is read
+    adaptor: Adaptor | None
     flag: str
-    columns: tuple[str, ...] = ()  # to pick from a table
+    columns: tuple[str, ...] = ()
     prefix: str = "--"
     trained_order: tuple[str, ...] = ()
 
@@ -83,14 +90,25 @@ class ArraySpec:
         return self.name == _DEFAULT_NAMES[self.flag] and not self.columns and self.adaptor is None
 
     def with_trained_order(self, known: DataNames, key: str) -> ArraySpec:
-        """The spec that reads named columns in the order that the array `key` has in the `known` names."""
+        """Return a copy of this spec that reads named columns or fields in the order of the training.
+
+        `known` are the names of the training data, and `key` is the key of this array in `known`.
+        """
         wanted = find_trained_order(known, key, self.columns) or self.trained_order
         columns = tuple(self.columns[position] for position in find_order(self.columns, wanted))
         return replace(self, columns=columns, trained_order=() if columns else tuple(wanted))
 
     @classmethod
     def of(cls, name: DatasetName, flag: str, columns: str | Sequence[str] | None = None) -> ArraySpec:
-        """From one or more names or (names, function), and columns as a list or "a,b". Raises OptionsError."""
+        """Build a spec from the user's options.
+
+        Args:
+            name: A name, a list of names, or a pair of either and the function that transforms the arrays.
+            columns: The columns to pick, as a list or as a text such as "a,b".
+
+        Raises:
+            OptionsError: If `name` or `columns` has another form.
+        """
         picked = split_words(columns) if isinstance(columns, str) else columns
         if picked is None:
             picked = []
@@ -109,12 +127,12 @@ class ArraySpec:
 
 @dataclass(frozen=True)
 class ArraySelection:
-    """The arrays of one open file that a `ArraySpec` stands for.
+    """The arrays of one open file that an `ArraySpec` stands for.
 
     Attributes:
-        spec: What was asked for, with the name that it has in this file.
-        arrays: A dataset, the members of a group or the picked columns.
-        members: The names of the group's members, if the arrays are those.
+        spec: The spec, with the name that its dataset, group or table has in this file.
+        arrays: A single dataset, the members of a group, or the picked columns.
+        members: The name of each array, if `arrays` are the members of a group; else empty.
         block_order: The positions at which to take the columns of a pandas block; empty to take them as stored.
     """
 
@@ -129,14 +147,22 @@ class ArraySelection:
         return [columns[position] for position in self.block_order] or columns
 
     def list_fields(self, fields: Sequence[str] = ()) -> list[str]:
-        """The fields of a compound dataset: in the order of the training, or else of `fields`. Others follow."""
+        """Return the fields of a compound dataset in the order in which they are read; empty for other arrays.
+
+        The fields of the spec's `trained_order` come first, then the given `fields`, and then the rest as stored.
+        """
         stored = self.arrays[0].dtype.names or ()
         return [name for name in dict.fromkeys((*self.spec.trained_order, *fields, *stored)) if name in stored]
 
     def assemble(self, values: list[Array], fields: Sequence[str] = ()) -> Arrays:
-        """Turn the same rows of each of the `arrays` into what is trained on; `fields` as for `list_fields`.
+        """Turn rows that were read into the features, the labels or the weights of these samples.
 
-        That is an array, or a list of them for a group, or whatever the user's function makes of that.
+        Args:
+            values: The same rows of each array in `arrays`.
+            fields: The preferred order of a compound dataset's fields; see `list_fields`.
+
+        Returns:
+            An array, or a list of arrays for a group. If the spec has an `adaptor`, what the adaptor makes of either.
         """
         result: Arrays = values if self.members else values[0]
         if self.spec.flag == WEIGHTS_FLAG:
@@ -155,7 +181,7 @@ class ArraySelection:
             return self.spec.adaptor(result)
 
     def _stack(self, values: list[Array]) -> Array:
-        """Columns side by side on the last axis. Features become floats; a single label stays as it is."""
+        """Put the picked columns side by side on the last axis. Features become floats; a single label is kept."""
         is_features = self.spec.flag == FEATURES_FLAG
         if len(values) == 1 and not is_features:
             return values[0]
@@ -202,10 +228,14 @@ class ArrayFinder:
     read_threads: int | None = None
 
     def select_arrays(self, specs: Sequence[ArraySpec], ignore_label: int | None = None) -> list[ArraySelection]:
-        """The arrays for `specs`, which are the features, perhaps the labels, and after those perhaps the weights.
+        """Return a selection for each spec.
 
-        `ignore_label` stays a number even if it is the file's fill value.
-        Raises DataError if something is missing, damaged or does not hold numbers.
+        Args:
+            specs: The spec of the features, optionally followed by the spec of the labels and the spec of the weights.
+            ignore_label: A label that is read as a number even if the file declares it the fill value for missing data.
+
+        Raises:
+            DataError: If an array is missing, is damaged or does not hold numbers.
         """
         with _report_damage(self.file):
             if len(specs) == 1:
@@ -216,9 +246,13 @@ class ArrayFinder:
             return selections + [self._select_numbers(numbers, (labels, features)) for numbers in specs[2:]]
 
     def select_sizes(self, name: str, features: ArraySpec, labels: ArraySpec) -> ArraySelection:
-        """The dataset `name`, or else that column of the labels, of the features or of a table at the top of the file.
+        """Return the selection of the samples' sizes: the dataset `name`, or else the column `name` of a table.
 
-        The file need not have `features` and `labels`, since a subclass of `Data` may read others. Raises DataError.
+        The column is sought in the labels, in the features, and then in the tables at the top level of the file. The
+        file need not have `features` and `labels`, since a subclass of `Data` may read other datasets.
+
+        Raises:
+            DataError: If the sizes are missing, or are not one real number for each sample.
         """
         with _report_damage(self.file):
             features = self._locate_table(features, labels)
@@ -228,7 +262,11 @@ class ArrayFinder:
             return self._select_numbers(ArraySpec(name, None, SIZES_FLAG), tables)
 
     def _locate_table(self, spec: ArraySpec, other: ArraySpec) -> ArraySpec:
-        """If columns are picked from an unnamed table: the table of `other`, or the only one that has them."""
+        """Return `spec` with the name of its table, if the user has picked columns without naming a table.
+
+        The table of the spec `other` is taken if it has the first column. Otherwise, the file must have a single table
+        that fits best. If it has not, `spec` is returned unchanged.
+        """
         if not spec.columns or spec.name != _DEFAULT_NAMES[spec.flag] or spec.name in self.handle:
             return spec
         if other.name and other.name in self.handle and spec.columns[0] in self._table(other.name):
@@ -242,6 +280,7 @@ class ArrayFinder:
         return replace(spec, name=candidates[0]) if len(candidates) == 1 else spec
 
     def _select(self, spec: ArraySpec, not_missing: int | None = None) -> ArraySelection:
+        """Find and check the arrays of `spec`. The value `not_missing` is never taken for a fill value."""
         if len(split_words(spec.name)) > 1 and spec.name not in self.handle and not spec.columns:
             return self._select_several(spec, not_missing)
         if not spec.name or spec.name not in self.handle:
@@ -270,7 +309,7 @@ class ArrayFinder:
         return selection
 
     def _select_several(self, spec: ArraySpec, not_missing: int | None) -> ArraySelection:
-        """The datasets in a list of names, as if they were the members of a group, but in the order of the list."""
+        """Select the datasets of a spec with several names as the members of a group, in the order of the names."""
         specs = [replace(spec, name=name, trained_order=()) for name in split_words(spec.name)]
         parts = [self._select(each, not_missing) for each in specs]
         members = [member for part in parts for member in part.members or [part.spec.name.rpartition("/")[2]]]
@@ -279,7 +318,7 @@ class ArrayFinder:
         return ArraySelection(spec, [array for part in parts for array in part.arrays], tuple(members))
 
     def _select_numbers(self, spec: ArraySpec, tables: Sequence[ArraySpec]) -> ArraySelection:
-        """A number for each sample, such as its weight: a dataset, or else a column of one of the `tables`."""
+        """Select one number for each sample, such as its weight: a dataset, or else a column of one of `tables`."""
         if not spec.name or spec.name not in self.handle:
             owner = next((table.name for table in tables if spec.name in self._table(table.name)), None)
             if owner is None:
@@ -298,7 +337,10 @@ class ArrayFinder:
         return open_table(self.file, open_member(self.file, self.handle, name), self.samples_last)
 
     def _list_top_tables(self) -> dict[str, Mapping[str, StoredArray]]:
-        """The file itself, and the tables at its top level; empty for one that cannot be read."""
+        """Return the columns of each table at the top level by its name, and the file's own columns under "/".
+
+        A table that cannot be read has no columns.
+        """
         tables: dict[str, Mapping[str, StoredArray]] = {}
         for name in ("/", *self.handle):
             node = find_member(self.handle, name)
@@ -312,7 +354,7 @@ class ArrayFinder:
         return tables
 
     def describe_contents(self, spec: ArraySpec) -> str:
-        """The names in the file, and the columns of those tables whose columns are not among them."""
+        """Say what the file holds, for the message on a missing dataset: its names, and its tables' columns."""
         texts = [describe_names(self.handle)]
         for name, table in self._list_top_tables().items():
             if isinstance(table, dict) and table:
@@ -449,7 +491,7 @@ def _is_self_contained(handle: h5py.File, selections: Sequence[ArraySelection]) 
 
 
 def _read_names(selections: Sequence[ArraySelection]) -> DataNames:
-    """The names in the features and the labels, under the keys that the same arrays have in an `ArrayDataset`."""
+    """Return the names of the columns and dimensions of features and labels, with the keys of an `ArrayDataset`."""
     by_position: list[ArrayNames] = []
     by_column: DataNames = {}
     for selection in selections:
@@ -477,10 +519,13 @@ def _name_array(array: StoredArray) -> ArrayNames:
 
 
 def rename_datasets(schema: Schema, names: Mapping[str, str]) -> Schema:
-    """The schema of the training set, for comparing a validation set whose datasets have the new `names`."""
+    """Return the training set's `schema` with other names of datasets, to compare a validation set with it.
+
+    `names` maps the name of a dataset in the training set to its name in the validation set.
+    """
 
     def rename(key: str) -> str:
-        """A key of `describe_layout`: the name of a dataset, or a text that ends with that name in quotes."""
+        """Rename a key of a `FileLayout`, which is a dataset's name, or a text that ends with the quoted name."""
         for old, new in names.items():
             if key == old:
                 return new
@@ -498,6 +543,7 @@ def rename_datasets(schema: Schema, names: Mapping[str, str]) -> Schema:
 
 
 def _hint(selection: ArraySelection) -> str:
+    """Return the option that may help if the selected samples do not fit the model; empty if none is known."""
     spec = selection.spec
     if any(
         not array.axis and array.dataset.ndim > 1 and "MATLAB_class" in array.dataset.attrs
@@ -529,10 +575,14 @@ class MissingDatasetError(DataError):
 
 
 def common_missing_error(files: Sequence[str], absent: Sequence[Sequence[str]], flag: str) -> DataError | None:
-    """Make one error for a dataset name that no file of the list has, in place of an error for each file.
+    """Make one error for a dataset that all `files` lack, in place of an error for each file.
 
-    `absent` has for each file the `what`, `there` and `flag` of its `MissingDatasetError`, or nothing, and `flag` has
-    given the list. Returns None unless all files lack the same dataset.
+    Args:
+        absent: For each file, the `what`, `there` and `flag` of its `MissingDatasetError`; empty if it has no error.
+        flag: The flag that has given the list of files.
+
+    Returns:
+        The error; None unless all files lack the same dataset.
     """
     if not all(absent) or len({(name, name_flag) for name, _, name_flag in absent}) != 1:
         return None

@@ -101,7 +101,8 @@ class LabelSample:
     def __init__(self, files: int, classifies: bool) -> None:
         self._most = max(_LEAST_LABELS, _ALL_LABELS // max(1, files))
         self._classifies = classifies
-        self.by_file: dict[str, tuple[int, list[float]]] = {}  # its number of samples, and the values; for JSON
+        #: For each file, its number of samples and the kept values. It can be sent as JSON.
+        self.by_file: dict[str, tuple[int, list[float]]] = {}
 
     def add(self, file: str, labels: Arrays) -> None:
         """Take the sample from all labels of a file."""

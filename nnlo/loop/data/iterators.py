@@ -67,9 +67,9 @@ class LoaderIterator:
         sampler_epoch: The sampler's `epoch` when the pass began; None if it has none.
         first_asked: How many batches were waiting when the script first asked about its batch; 0 before that.
         is_joined: Whether the script has logged a result, or combined one across workers, within the pass.
-        is_combined: Whether that has given it a result for all workers' samples.
+        is_combined: Whether such a call has given the script a result for all workers' samples.
         collectives: The `count_script_collectives` when the pass began.
-        dataset_requests: The source's when the pass began.
+        dataset_requests: The source's `dataset_requests` when the pass began.
         stepped: The shard's position after the batches of the last optimizer step.
         contents: The dataset's fingerprint when training on the pass began, to compare workers and resumed runs.
     """
@@ -205,8 +205,8 @@ class LossBatches(NamedTuple):
         weight: The weight of the loss in means over the workers.
         is_known: Whether the batches are from a prepared loader or from `Run.split`.
         is_summed: Whether the workers' losses are added, instead of averaged by `weight`.
-        divisor: With split batches, what the loss is the mean over. It replaces `weight` among a batch's parts,
-            unless it is NaN on some worker.
+        divisor: With split batches, the count that the loss is a mean over, such as its tokens. The workers' parts
+            are then weighted by their divisors instead of `weight`, unless some worker's divisor is NaN.
         reads_terms: Whether the terms of the loss are to count by their own divisors; see `LoopTerms`.
         is_zipped: Whether the loss may have terms of several loaders, and the script has not named its batch.
     """

@@ -62,8 +62,9 @@ class _Batches:
     """The batches that a loader makes for worker 0 of 1."""
 
     loader: DataLoader[Any]
-    seed: int  # which must differ between calls, for test-time augmentation
-    on_unasked: Callable[[], None] | None = None  # called if its first batch has not asked `get_worker_info`
+    seed: int  # of the loader's random numbers, which must differ between calls for test-time augmentation
+    #: Called if the dataset has not asked `get_worker_info` by its first batch.
+    on_unasked: Callable[[], None] | None = None
 
     def __iter__(self) -> Iterator[Any]:
         stream = LocatedStream(iterate_isolated(self.loader, self.seed), WorkerInfo(), step_batches=1)

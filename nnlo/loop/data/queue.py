@@ -1,9 +1,9 @@
 """The queue of batches that a script has fetched, and the rule that says which of them a loss belongs to.
 
 1. A fetch appends its batch to the queue.
-2. The first `run.backward` after a fetch takes the batch that is followed by as many batches as the prefetch depth,
-   and drops all older batches. Further backward passes belong to the same batch, until the next fetch.
-3. A second fetch without a `run.backward` in between skips that batch.
+2. The first `run.backward` after a fetch takes the newest batch, or with a prefetch depth of n the batch n places
+   before it, and drops all older batches. Further backward passes belong to the same batch, until the next fetch.
+3. A second fetch without a `run.backward` in between skips the batch that `run.backward` would have taken.
 4. Once the pass has ended, each step takes the oldest batch that is left.
 
 `run.prepare(loader, ahead=)` states the prefetch depth, and `run.backward(loss, batch=)` the batch itself. Without
@@ -126,7 +126,7 @@ class BatchQueue:
         self.is_advanced = False
 
     def release_batches(self, trains: bool) -> None:
-        """Before a fetch, free the last used batch's memory. An evaluation frees that of an older batch."""
+        """Before a fetch, free the last used batch. An evaluation also frees the batch `WATCHED_BATCHES` back."""
         self.taken.release()
         if not trains and len(self.waiting) >= WATCHED_BATCHES:
             self.waiting[-WATCHED_BATCHES].release()

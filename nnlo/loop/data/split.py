@@ -42,7 +42,7 @@ class Splitter:
     Attributes:
         ready_size: The option `batch`: the global (effective) batch size, where no loader's `batch_size` states it.
         schedule: The workers' relative shares of a batch.
-        fixed_size: The size of micro-batches, if each worker gets whole ones; else None.
+        fixed_size: The size of micro-batches that are never divided among workers; None without them.
         has_fixed_reading: The option `fixed_micro_batches`. Without it, only BatchNorm leads to a `fixed_size`.
     """
 
@@ -57,7 +57,10 @@ class Splitter:
         return replace(self, schedule=ShareSchedule(shares))
 
     def for_evaluation(self, full: int, workers: int) -> Splitter:
-        """Return this splitter, or a copy without fixed micro-batches if `full` samples make fewer than `workers`."""
+        """Return the splitter for an evaluation in batches of `full` samples.
+
+        If such a batch has fewer fixed micro-batches than there are `workers`, the result ignores `fixed_size`.
+        """
         if self.fixed_size and len(cut_micro_batches(full, self.fixed_size)) < workers:
             return replace(self, fixed_size=None, has_fixed_reading=False)
         return self
@@ -69,9 +72,10 @@ class Splitter:
             warn_of_uneven_parts(full, shares, self.fixed_size)
 
     def choose_full_size(self, samples: int, largest: int, workers: int) -> int:
-        """Return the nominal batch size by which to slice a `Run.split` batch, given the `largest` batch so far.
+        """Return the full size by which to cut a `Run.split` batch of `samples` rows, given the `largest` so far.
 
-        A first batch may be short, so it gets slices of one sample only if it has exactly one for each worker.
+        A first batch may be shorter than the later batches. So it is cut into slices of a single sample only if it has
+        exactly one sample for each worker.
         """
         if self.ready_size:
             return self.ready_size
@@ -140,7 +144,7 @@ class SplitShard(MapShard):
             self._cut_again(self.position + schedule.delay, schedule.coming)
 
     def _extend_plan(self) -> None:
-        """Plan further batches of an endless sampler, and free the batches of all but its last two lists."""
+        """Plan further batches of an endless sampler, which yields them in lists; keep only the last two lists."""
         while self._order.later and self.position + self._reader.depth + 1 >= len(self._plan):
             done = len(self._plan) - len(self._order.batches)
             batches = next(self._order.later, None)

@@ -18,7 +18,8 @@ class BatchWarnings:
         self._driver = driver
         self._iterators = state.iterators
         self._given: set[str] = set()  # the warnings that have been logged
-        self.has_read = False  # a loader to its end since the last collective call, without training
+        #: Whether this worker has read a loader to its end since the last collective call, without training on it.
+        self.has_read = False
 
     def warn(self, text: str, everywhere: bool = False) -> None:
         """Log a warning once. Only the first worker logs it, since all workers run the same script.

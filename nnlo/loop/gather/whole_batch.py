@@ -39,7 +39,7 @@ class Exchanged(NamedTuple):
     """The raw result of an all-gather, before the workers' slices are concatenated."""
 
     own: list[Tensor]  # this worker's tensors, as `joining` has packed them
-    parts: list[TensorParts]  # for each of these, the slices of all workers; empty if the worker is alone
+    parts: list[TensorParts]  # for each tensor in `own`, the slices of all workers; empty if the worker is alone
     samples: list[int]  # the size of each worker's batch
     joining: Joining
     peers: Sequence[int] = ()
@@ -97,8 +97,8 @@ class BatchGatherer:
     def _keeps_padding(self, own: list[Tensor]) -> bool:
         """Return whether a worker with a padding (dummy) batch needs its dummy rows in the result of the all-gather.
 
-        A loss of a worker's own rows against all, as in `queries @ gather(keys).T`, looks for them there. An evaluation
-        gets only the real rows.
+        A loss that compares a worker's own rows with all rows, as in `queries @ gather(keys).T`, expects its own rows
+        in the result. An evaluation gets only the real rows.
         """
         iterator = self._fetcher.find_reading()
         if iterator is None or iterator.use is not Use.READING:

@@ -36,16 +36,16 @@ _MOST_OPEN_SUMS = 8
 
 
 class GradientMean(PeerTraffic):
-    """All-reduces `.grad` to its weighted mean, through flat buckets. An inf or nan on one worker reaches all.
+    """All-reduces `.grad` to its weighted mean, through flat buckets. An inf or nan reaches all workers.
 
     The end of a round has nothing left to combine or to reject: the script has stepped by then.
 
     Attributes:
         is_needed: Whether averaging changes anything: there are several workers, or a codec.
         total_weight: The sum of the weights of the workers' losses, as of the last `weigh` or `begin`.
-        recorded_weight: The weight of this worker's loss in the history, which these calls tell the others.
-        total_recorded_weight: Its sum over the workers.
-        counts_samples: Whether some worker has given these calls the weight NaN, so that the recorded weights count.
+        recorded_weight: The weight of this worker's loss in the history. `weigh` and `begin` send it to all workers.
+        total_recorded_weight: The sum of `recorded_weight` over the workers.
+        counts_samples: Whether some worker has sent the weight NaN, so that all losses count by their recorded weights.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class GradientMean(PeerTraffic):
         self._weights: list[Any] = []  # of all workers, in the mean under way
         self._queue = BucketQueue(0, self._start_bucket, transport.background, self._is_done)
         self._sums: list[Waitable] = []
-        self._present: set[nn.Parameter] = set()  # those with a gradient on any worker, if the workers tell each other
+        self._present: set[nn.Parameter] = set()  # have a gradient on some worker, if the workers send flags
         self._is_tracking = False
         self._codec_scale: float | None = 1.0  # the loss scale of what is encoded, and so of the residuals
         self._extra_scale: Tensor | float | None = None
@@ -160,8 +160,8 @@ class GradientMean(PeerTraffic):
     def foresee(self, weight: float) -> float | None:
         """Return the result of `weigh` without a collective, if a gather has told all workers' samples; else None.
 
-        That assumes that each loss has the weight of its samples. If another worker calls `weigh` all the same, as to
-        leave out its batch, it goes by the same assumption, and `finish` corrects the scale of the mean.
+        The result assumes that each worker's loss is weighted by its number of samples. Another worker may call `weigh`
+        all the same, as to leave out its batch. It then assumes the same total, and `finish` corrects the mean's scale.
         """
         samples = self._rendezvous.gathered_samples
         if self._codec or not (samples and weight) or weight != samples[self._transport.rank]:
@@ -209,9 +209,12 @@ class GradientMean(PeerTraffic):
                 parameter.grad.mul_(factor)
 
     async def begin(self, share: float, weight: float, loss: Tensor | None = None) -> None:
-        """Start averaging the gradients: before the backward pass of `loss` to overlap with it, else after that pass.
+        """Start averaging the gradients. Call this before a backward pass to overlap with it, and else after the pass.
 
-        `share` weights this worker's gradient. It equals `weight`, the loss's weight, unless that is applied already.
+        Args:
+            share: The weight of this worker's gradient in the mean: `weight`, or 1 if the loss was weighted already.
+            weight: The weight of this worker's loss.
+            loss: The loss of the coming backward pass, whose graph tells which parameters get a gradient; else None.
         """
         message = []
         if self._short_bytes is not None:  # then nothing overlaps, and the backward pass is over
@@ -267,9 +270,10 @@ class GradientMean(PeerTraffic):
         return upload(read_gradients(messages, [1] * len(messages), len(flags), rows), rows.device), flags
 
     async def add_up(self, vector: Tensor) -> None:
-        """Sum the contiguous `vector` over the workers in place. All must be known to call this. May raise PeerLost.
+        """Sum the contiguous `vector` over the workers in place. Raises PeerLost if a worker is lost.
 
-        Among buckets, only a GPU uses torch's group, where the sum has the same place on all workers.
+        This compares no calls, so an earlier meeting must have shown that all workers will call it. While buckets are
+        under way, only a vector on a GPU uses torch's group, and only if all workers have started equally many buckets.
         """
         link = self._link
         may_queue = not self._queue.started or (isinstance(link, DirectLink) and not vector.is_cpu)

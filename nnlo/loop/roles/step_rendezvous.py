@@ -1,15 +1,17 @@
 """The collectives of the `allreduce` workers during training, with detection of mismatched calls.
 
-Every call begins with a `Meeting`, in which each worker says what it is about to do, and sends what is short. So none
-waits for what never comes. If a worker is lost or leaves its loop, the others' micro-step (batch) is aborted.
-The end of a micro-step is such a call too, but it may be postponed: it then travels with the next call of the next
+Every collective call begins with a `Meeting`, in which each worker says what it is about to do, and sends any short
+data along. So no worker waits for a collective that the others never start. If a worker is lost or leaves its loop, the
+other workers abort their micro-step, which is their work on one batch.
+
+The end of a micro-step is such a call too, but it may be postponed: it then travels with the first call of the next
 micro-step. By then, the script has fetched its batch, so a GPU is not idle while the host waits for the last loss.
 
 A step needs one small allgather, which also carries a short gradient. A gradient is short if the copies of all workers
 together take at most 64 KiB between hosts, or if those of the other workers take at most 512 KiB on one host. Codecs,
-models of DDP or FSDP2, and calls such as `run.mean` have collectives of their own. Each of these adds one:
+models of DDP or FSDP2, and calls such as `run.mean` have collectives of their own. One collective is added by:
 
-- with split batches, a loss of several means, or of one that is multiplied, as by a GradScaler;
+- with split batches, a loss of several means, or of a mean that is multiplied, as by a GradScaler;
 - a model with buffers, such as those of BatchNorm;
 - GPUs, whose hosts tell each other which parameters have a gradient;
 - `run.steps`, where the workers tell each other whether they have validated;
@@ -58,7 +60,7 @@ Rows = NDArray[np.float64]
 #: The columns of a row: the worker's call, its weight, the loader whose batch it has, the buckets that it has started,
 #: whether it has left out `Call.WEIGH`, the code with which its script is exiting, and what else the call needs.
 CALL, WEIGHT, LOADER, BUCKETS, UNWEIGHED, EXIT_CODE, RECORD = range(7)
-#: What the column `UNWEIGHED` has in addition on a worker that has left out `Call.TERMS`.
+#: Added to the column `UNWEIGHED` by a worker that has left out `Call.TERMS`, and can still join that call.
 _MAY_JOIN = 2
 #: The column after the records: whether the worker has postponed an end, and whether the row has that end's record.
 _NOT_POSTPONED, _HELD_BACK, _ENCLOSED = range(3)
@@ -75,14 +77,14 @@ _LISTENING_TIME = 1 / 4
 class Call(IntEnum):
     """The kind of collective that a worker is about to run, which the workers compare before they run it."""
 
-    FOLLOW = 0  # find out whether the others make a call with a batch, which it lacks
+    FOLLOW = 0  # without a batch of its own, find out whether the other workers make a call with a batch
     WEIGH = 1  # tell the weight of a backward pass in advance
     AVERAGE = 2
     EXCHANGE = 3
     SUM = 4
     NORM = 5  # add up the statistics of a BatchNorm layer, or their gradients
     FORWARD = 6  # run a model that torch distributes
-    EVALUATE = 7  # the same without gradients, which the others can follow
+    EVALUATE = 7  # run such a model without gradients; the other workers join in from any call
     STATE_DICT = 8
     TERMS = 9  # compare the terms of the losses before their backward passes
     NEXT_STEP = 10
@@ -114,7 +116,7 @@ class PostponedEnd:
 
     read: Callable[[], list[float]]  # returns this worker's record, and may wait for the device
     commit: Callable[[Rows], Awaitable[None]]  # commits the batch's round, given the records of all workers
-    record: list[float] | None = None  # the result of `read`, once that has been called
+    record: list[float] | None = None  # the result of `read`; None until `read` has been called
 
 
 class StepRendezvous:
@@ -126,11 +128,11 @@ class StepRendezvous:
         loader: The `name_loader` of the loader of the script's current batch; 0 without a batch.
         buckets: The queue of the gradient's buckets.
         is_unweighed: Whether this worker has begun its backward pass without `Call.WEIGH`, which others may make.
-        join_terms: Within a backward pass that has left out `Call.TERMS`, makes that call if others do.
+        join_terms: Set within a backward pass that has left out `Call.TERMS`. It makes the call if other workers do.
         gathered_samples: The size of each worker's batch, if the workers have gathered since the last backward pass.
         postponed: The end of the last micro-step, if it waits for the next call. All workers postpone the same ends.
         waiting: Gives a context for time that is spent on waiting for other workers.
-        deferred: A collective that all workers run before their next call, whichever that is.
+        deferred: A collective that all workers run before their next call of any kind.
         lost: The error, if a worker has been lost in this micro-step.
         is_cut_short: Whether a worker has left its loop, so that nobody trains before the next sync point.
         exit_code: The code with which this worker's script is exiting, if any.
@@ -179,7 +181,7 @@ class StepRendezvous:
 
     @property
     def are_buckets_level(self) -> bool:
-        """Whether all workers had started equally many buckets at the last call, so that it may use their group."""
+        """Whether all workers had started equally many buckets at the last call, so the call may share their group."""
         return bool(self._rows[:, BUCKETS].min() == self._rows[:, BUCKETS].max())
 
     async def wait(self, sources: Iterable[Waitable]) -> None:
@@ -220,9 +222,10 @@ class StepRendezvous:
     ) -> Rows:
         """All-gather each worker's call, weight and `record`, and return a table with one row per worker.
 
-        `message` is as in `Meeting.start`, and `receive` returns those of all workers.
+        `message` is as in `Meeting.start`. Call `receive` afterwards to get the messages of all workers.
 
-        Raises TrainingError if the calls differ, unless a worker has left its loop or only follows the others.
+        Raises:
+            TrainingError: If the calls differ, unless a worker has left its loop or only follows the others.
         """
         await self.run_deferred()
         loader = self.loader if Call.FOLLOW < call < Call.NEXT_STEP else 0
@@ -254,7 +257,10 @@ class StepRendezvous:
         raise TrainingError(self._describe_mismatch(rows))
 
     async def _await_terms(self, call: Call, rows: Rows) -> bool:
-        """Return whether all workers can compare their terms. Those that have not meant to do so now, before `call`."""
+        """Return whether all workers can compare the terms of their losses, which some workers have asked for.
+
+        If they can, a worker whose own `call` is not `Call.TERMS` joins the comparison here, before its own call.
+        """
         if not ((rows[:, CALL] == Call.TERMS) | (rows[:, UNWEIGHED] >= _MAY_JOIN)).all():
             return False
         if call is not Call.TERMS and (join := self.join_terms):

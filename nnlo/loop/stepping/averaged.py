@@ -44,7 +44,10 @@ from nnlo.training.seeds import SeedPurpose
 
 
 def _void(loss: Tensor) -> Tensor:
-    """A mean over nothing is NaN, but other workers may need its backward pass, and the optimizer a gradient."""
+    """Return a loss of 0 with the graph of `loss`, for a mean over no samples, which is NaN.
+
+    The backward pass must run all the same: other workers may need its collectives, and the optimizer a gradient.
+    """
     stop_nan(loss)
     return loss.nan_to_num() * 0.0
 
@@ -58,8 +61,9 @@ def _add_factor(keywords: dict[str, Any], loss: Tensor, factor: float) -> dict[s
 class AveragedStepping(Stepping):
     roles = AllreduceRoles
     is_lockstep = True
-    _loss_share: float | None = None  # the last loss's factor in the sum of all workers, unless it counts by its weight
-    _has_own_weight = False  # the last loss, by the script's `samples`
+    #: The factor of the last loss in the sum of all workers' losses; None if the loss counts by its weight.
+    _loss_share: float | None = None
+    _has_own_weight = False  # whether the script has given `samples` for the last loss
     _accumulated_samples: int | None = None
     _stepped_in_backward: tuple[Optimizer, ...] = ()
     _reweighed: tuple[Tensor, Tensor] | None = None  # the last loss, before and after its terms have got factors
@@ -98,7 +102,7 @@ class AveragedStepping(Stepping):
 
     @contextmanager
     def accumulating(self, samples: int | None) -> Iterator[None]:
-        """Start from the workers' mean buffers, and have the new ones count by this batch, whatever its loader."""
+        """Average the buffers first. The buffers that the micro-batches leave then count by the batch's `samples`."""
         self._average_buffers()
         self._accumulated_samples = samples
         try:
@@ -133,7 +137,7 @@ class AveragedStepping(Stepping):
     ) -> None:
         """Run the backward pass and average the gradients. Also end the step if no `optimizer.step()` will follow.
 
-        That is the case if hooks have stepped within the backward pass, or if no optimizer is prepared.
+        No step follows if hooks have stepped within the backward pass, or if no optimizer is prepared.
         """
         self._stepped_in_backward = ()
         self._loss_share = 1.0 if reduction == "sum" else None
@@ -195,7 +199,7 @@ class AveragedStepping(Stepping):
     def _count_terms(
         self, loss: Tensor, batches: LossBatches, rendezvous: StepRendezvous, mean: GradientMean
     ) -> tuple[Tensor, LossBatches]:
-        """Return the loss to differentiate, and the batches with its divisor."""
+        """Weight the loss's terms by `LoopTerms`; return the loss to differentiate, and `batches` with its divisor."""
         counted, divisor = self._terms.count(loss, batches, rendezvous, mean, self.state.objects.get_own_loss_scale())
         if Observer.current:
             Observer.current.see_loss(counted, divisor)
@@ -211,7 +215,7 @@ class AveragedStepping(Stepping):
         return self._scale_for_mean(super()._read_loss(self._follow_terms(loss), micro_step), micro_step)
 
     def _follow_terms(self, loss: Any) -> Any:
-        """Return the last loss, or one that contains it, with the factors that its terms have got."""
+        """Correct `loss`, which is the last loss or a sum with it, for the factors that `_count_terms` has applied."""
         if self._reweighed is None:
             return loss
         before, after = self._reweighed
@@ -368,7 +372,7 @@ class AveragedStepping(Stepping):
         return self._collectives.mean(self._scale_for_mean(self._follow_terms(loss), micro_step), micro_step.weight)
 
     def _scale_for_mean(self, loss: Any, micro_step: MicroStep) -> Any:
-        """Return the last loss such that the workers' mean, weighted as their micro-steps are, is the loss of all."""
+        """Scale this worker's loss so that the mean over the workers, by `MicroStep.weight`, is the global loss."""
         if self._loss_share is None:
             return loss
         if not self._loss_share:  # a mean over nothing is NaN

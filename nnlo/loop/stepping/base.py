@@ -120,7 +120,7 @@ class Stepping(ABC):
         return nullcontext()
 
     def accumulating(self, samples: int | None) -> AbstractContextManager[object]:
-        """Return the context for the micro-batches of a batch, which has so many `samples` if that is known."""
+        """Return the context for the micro-batches of one batch. `samples` is the batch's size, or None if unknown."""
         return nullcontext()
 
     def use_centre(self) -> AbstractContextManager[object]:
@@ -239,7 +239,7 @@ class Stepping(ABC):
     def _add_gradient(
         self, loss: Tensor, batches: LossBatches, keywords: dict[str, Any], differentiate: Differentiate
     ) -> MicroStep | None:
-        """Run the backward pass by `differentiate`, call `_enter_micro_step` before or after, and return its result."""
+        """Run the backward pass by `differentiate`. Call `_enter_micro_step` too, and return the micro-step."""
 
     def _enter_micro_step(self, batches: LossBatches) -> MicroStep | None:
         """Return the record of the work on `batches`, which is new for a new batch; None if training has stopped."""

@@ -64,7 +64,10 @@ class WeightWatch:
         self._counted: set[float] = set()
 
     def read(self, form: Form, looks: bool, batch_size: int, workers: int) -> PartWeights:
-        """Only if it `looks` does this read weights, and wait for the device. `batch_size` is 0 for equal parts."""
+        """Return what this worker's loss shows. `batch_size` is the full global batch, or 0 if the parts are equal.
+
+        The weights in the loss are read only with `looks`, since reading them waits for the device.
+        """
         weights = PartWeights()
         if batch_size and form.layout not in self._counted:
             places = (place for place, term in enumerate(form.counted) if _may_be_size(term, form, batch_size, workers))

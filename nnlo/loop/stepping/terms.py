@@ -1,8 +1,11 @@
-"""Has each term of the loss in `run.backward` count by its own divisor, with split batches.
+"""With split batches, weights each term of the loss in `run.backward` by its own divisor.
 
-A loss that is a single mean needs no message: its divisor is the weight of its gradient, which travels with that. For
-any other loss with divisors, the workers compare their terms before the backward pass (`model/global_batch/terms/`).
-nnlo cannot compute a batch whole in a custom loop, so it refuses a loss whose parts do not give its gradient.
+The divisor of a term is what the term is a mean over, such as the tokens that are not masked. A loss that is a single
+mean needs no extra message: its divisor is the weight of its gradient, and travels with the gradient. For any other
+loss with divisors, the workers compare their terms before the backward pass (`model/global_batch/terms/`).
+
+nnlo cannot compute a batch whole in a custom loop. So it refuses a loss if the workers' parts do not add up to the
+gradient of the whole batch.
 """
 
 from __future__ import annotations
@@ -64,12 +67,12 @@ _REFUSALS = {
 
 
 class LoopTerms:
-    """Counts the losses of one worker. Call `count` before each backward pass, and `end` after its exchange."""
+    """Weights the terms of one worker's losses. Call `count` before each backward pass, and `end` after averaging."""
 
     def __init__(self, collectives: Collectives) -> None:
         self._collectives = collectives
         self._summarise = Summariser()
-        self._steps: Counter[int] = Counter()  # with each form
+        self._steps: Counter[int] = Counter()  # the number of steps with each `Form.signature`
         self._watch = WeightWatch()
         self._batch_size = 0
         self._form: Form | None = None
@@ -78,9 +81,13 @@ class LoopTerms:
     def count(
         self, loss: Tensor, batches: LossBatches, rendezvous: StepRendezvous, mean: GradientMean, scale: Tensor | None
     ) -> tuple[Tensor, float | None]:
-        """Compare the loss with the others' if need be. Return the loss to differentiate, and `LossBatches.divisor`.
+        """Decide how this worker's loss counts, by comparing it with the other workers' losses if necessary.
 
-        `scale` is that of the script's GradScaler.
+        Args:
+            scale: The scale of the script's GradScaler, if it has one.
+
+        Returns:
+            The loss to differentiate, and `LossBatches.divisor`.
         """
         has_gathered = self._collectives.state.has_gathered
         workers = self._collectives.driver.worker.world_size
@@ -219,7 +226,10 @@ def _decode(message: Bytes) -> tuple[LossSummary, PartWeights]:
 
 
 def _is_simple(form: Form, own: LossSummary) -> bool:
-    """Whether a worker knows by itself how its loss counts. Without rows, the others tell whether its samples count."""
+    """Whether a worker can tell how its loss counts without comparing it with the other workers' losses.
+
+    If a worker has samples but its loss has no gradient, only the other workers can tell whether these samples count.
+    """
     if form.is_blank:
         return not form.samples
     if own.may_be_in_doubt:
@@ -240,7 +250,10 @@ def _list_decided(summaries: list[LossSummary], are_late: list[float]) -> list[L
 
 
 def _match_divisor(comparison: PartLosses, own: LossSummary, decided: list[LossSummary]) -> float:
-    """The divisor that gives a single mean its share beside parts that have `decided` to count by their divisors."""
+    """Return the divisor that gives this worker's single mean its right share in the gradient.
+
+    `decided` are the parts of the workers that already count by their own divisors, and so fix the scale.
+    """
     largest = max(decided, key=lambda part: part.divisors[0])
     if not largest.divisors[0]:
         return next(iter(own.divisors), 0.0)

@@ -42,7 +42,7 @@ class TrialLengths:
         return max(lengths, default=self._options.shared.training.epochs)
 
     def _list_points(self) -> list[Parameters]:
-        """The choices and the ends of the ranges that decide the length, with those of their conditions."""
+        """The points to try: each choice and range end of the dimensions in `_NAMES`, and of their conditions."""
         space = self._options.names.space
         grids = {name: list(space.by_name[name].grid(2)) for name in _NAMES if name in space.names}
         for name in list(grids):
@@ -52,7 +52,7 @@ class TrialLengths:
         return [space.drop_unused(point) for point in list_combinations(grids)]
 
     def _count_epochs(self, resolved: ResolvedConfig) -> int:
-        """The epochs of one trial; with `rounds`, those that they reach into, as in `JobPlan.find_length`."""
+        """The epochs of one trial. With `rounds`, the epochs that the rounds reach into; see `JobPlan.with_length`."""
         rounds = resolved.training.rounds
         if rounds is None:
             return resolved.training.epochs

@@ -67,8 +67,11 @@ def line_chart(
 ) -> Markup:
     """A chart of curves, each with its CSS class; empty if they have no finite values.
 
-    `title` is for screen readers. With `zero`, the vertical axis includes 0. The area between the `edges` is shaded.
-    A line marks each position in `resumes`.
+    Args:
+        title: The description for screen readers.
+        zero: Whether the vertical axis includes 0.
+        edges: Two curves between which the area is shaded.
+        resumes: The positions on the horizontal axis that get a line.
     """
     everything = [*(edges or ()), *(curve for curve, _ in curves)]
     values = [value for curve in everything for value in curve.finite_values]

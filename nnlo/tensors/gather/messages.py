@@ -46,10 +46,10 @@ class Message(NamedTuple):
 
 
 class _Head(NamedTuple):
-    """The start of a message, which says where the rest lies. Most batches have the head of an earlier one.
+    """The start of a message, which says where the rest lies. Heads are cached, since they repeat.
 
     Attributes:
-        data: Its bytes, which the pickled outlines follow.
+        data: The bytes of the head. In the message, the pickled outlines follow them.
         entries: For each tensor, the way in which it travels, its type and shape, and where its raw bytes begin.
         pickled_bytes: The length of the pickled outlines and irregular tensors.
         nbytes: The length of the whole message.
@@ -89,7 +89,12 @@ def _read_head(data: bytes) -> _Head:
 
 
 def write_part(part: Part, counts: bool = True, leaves_on_device: bool = False) -> Bytes:
-    """Return the message of `part`. With `leaves_on_device`, it lacks the values of the tensors on a device."""
+    """Return the message that carries this worker's `part` of a gather.
+
+    Args:
+        counts: False if the part is from a padding (dummy) batch.
+        leaves_on_device: Whether to leave out the values of tensors on a device, which another collective then sends.
+    """
     forms = []
     irregular = []
     for tensor in part.tensors:
@@ -112,7 +117,7 @@ def write_part(part: Part, counts: bool = True, leaves_on_device: bool = False) 
 
 
 def read_message(data: Bytes) -> Message:
-    """Return the content of a message of `write_part`, in memory of its own. Without a batch, it has no bytes."""
+    """Decode a message of `write_part` into memory of its own. A worker without a batch sends an empty message."""
     if not len(data):
         return Message(False, [], [], [])
     data = data.copy()
