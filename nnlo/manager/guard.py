@@ -126,7 +126,11 @@ class JobGuard:
                 self._supervised.update(**describe_ending(error))  # which may be the status of a folder above
 
     async def begin(self, transport: Transport, files: OutputFiles | None) -> None:
-        """Reserve the checkpoint folder and the names of `files`, or raise OptionsError. Every rank calls this."""
+        """Reserve the checkpoint folder and the names of `files`; every rank calls this.
+
+        Raises:
+            OptionsError: On every rank, if another job has reserved them, or if they cannot be written.
+        """
         await run_on_rank_zero(transport, lambda: self._reserve(files))
         if transport.rank > 0 and not transport.shares_process:
             self.watchdog.ends_job = ULFM_VARIABLE not in os.environ

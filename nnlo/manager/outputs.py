@@ -102,7 +102,12 @@ def _draw_samples(job: JobPlan, context: RankContext, model: nn.Module, path: Pa
 
 
 def prepare_exports(files: OutputFiles | None, job: JobPlan, context: RankContext) -> ModelExporter | None:
-    """Try each export format once, on rank 0; returns None if there are none. Raises OptionsError or DataError."""
+    """Try each export format once, on rank 0; returns None if there are none.
+
+    Raises:
+        OptionsError: If the model cannot be exported in one of the formats.
+        DataError: If a user's generator yields no sample to trace it with.
+    """
     if not files or not files.exports:
         return None
     sample = context.train_data.sample or read_first_batch(unsharded_copy(job))  # only workers have run a generator

@@ -57,7 +57,11 @@ _MOST_FOLDS = 20
 def describe_provenance(
     job: JobPlan, context: RankContext, data: DataFingerprint, validation: Provenance | None = None
 ) -> Provenance:
-    """Describe the model, the loss and the data, for checkpoints and weight files. Raises as `check_held_out`."""
+    """Describe the model, the loss and the data, for checkpoints and weight files.
+
+    Raises:
+        OptionsError: If the job would validate on samples that its weights were trained on.
+    """
     layout = context.layout
     initial = job.builder.weights if isinstance(job.builder, ModelPytorch) else None
     provenance: dict[str, Any] = {

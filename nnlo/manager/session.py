@@ -101,7 +101,7 @@ class TrainingResult:
 
 
 class Start(NamedTuple):
-    """What the ranks settle before anything depends on the mode. `training_master` may begin again with it."""
+    """What the ranks settle before anything depends on the mode. A set-up that begins anew reuses it."""
 
     places: list[Placement]  # the host and the cores of each rank
     assignment: DeviceAssignment  # the device of each rank
@@ -115,9 +115,9 @@ class ReadyRank(NamedTuple):
 
     job: JobPlan
     context: RankContext
-    threads: list[int]  # of each rank
-    scheduler_length: SchedulerLength | None  # on rank 0, that of the first scheduler, if it is known
-    exports: ModelExporter | None  # on rank 0
+    threads: list[int]  # the number of threads of each rank
+    scheduler_length: SchedulerLength | None  # on rank 0, the length of the first scheduler, if it is known
+    exports: ModelExporter | None  # on rank 0, what writes the formats of `--export`
 
 
 @dataclass(frozen=True, kw_only=True)

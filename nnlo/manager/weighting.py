@@ -49,7 +49,11 @@ _Counts = tuple[int, list[list[list[float]]]]
 
 
 def weighted_loss(job: JobPlan) -> Loss:
-    """The job's loss with the weights that its data ask for, as far as known without reading. Raises OptionsError."""
+    """The job's loss with the weights that its data ask for, as far as that is known without reading them.
+
+    Raises:
+        OptionsError: for invalid weights, a loss or metric that cannot take them, or other weights for validation.
+    """
     weighting = weighting_of(job.data)
     validation = weighting_of(job.val_data)
     if validation.has_sample_weights != weighting.has_sample_weights:
@@ -69,7 +73,11 @@ def weighting_of(data: Data) -> Weighting:
 
 
 def with_label_weights(data: Data, weighting: Weighting) -> Data:
-    """The data or a copy, with the class weights and the label to ignore of `Algo`: readers and splits look there."""
+    """The data or a copy, with the class weights and the label to ignore of `Algo`: readers and splits look there.
+
+    Raises:
+        OptionsError: If the data have other weights, or another label to ignore.
+    """
     for name in ("class_weights", "ignore_label"):
         value = getattr(weighting, name)
         if value is None:
@@ -90,7 +98,11 @@ async def resolve_weights(transport: Transport, job: JobPlan, module: nn.Module,
     """Return the loss with the weights of classes and samples, the same on every rank. The model stays as it is.
 
     An evaluation reads the training data only for balanced class weights. If the data `is_replicated`, every worker
-    makes all batches, so each process has to read all labels. Raises OptionsError or DataError on every rank.
+    makes all batches, so each process has to read all labels.
+
+    Raises:
+        OptionsError: on every rank, if the weights do not fit the model.
+        DataError: on every rank, if weights are not finite or their total is not positive.
     """
     if adapter_of(module).computes_loss(job):
         return job.loss

@@ -71,14 +71,14 @@ class StepResult(NamedTuple):
 
     Attributes:
         output: The model's output, for the loss and the metrics; None if a user's step does not return it.
-        loss: The loss; None if it is that of the job's loss function for `output` and `labels`.
-        weight: The batch's weight in means; None if that is its number of samples.
-        numbers: The further numbers to record, by name; those on a device stay tensors.
+        loss: The loss; None if the job's loss function is still to compute it from `output` and `labels`.
+        weight: The batch's weight in means; None if the batch counts by its samples.
+        numbers: The further numbers to record, by name. A number on a device stays a tensor.
         penalty: What the model adds to the loss, such as the regularisers of Keras.
         state: What a training batch adds to the metrics of the step's `tracker`.
         squeezed: The output as the model gave it, for a user's loss function, if `output` has got an axis back.
         criterion: Gives the loss, if the step has deferred a loss of its own.
-        terms: What the loss is the mean over, if micro-batches count by that although the batch has no `weight`.
+        terms: The number of terms that the loss averages, if micro-batches count by it but the batch has no `weight`.
         has_several_means: The step's own loss is of the kind `LossReduction.SEVERAL_MEANS`.
         counted: If `weight` is the divisor of a cross entropy, the number of its labels. Metrics and `numbers` count
             by that number, since they have no class weights.
@@ -146,36 +146,36 @@ class BatchStep:
 
     Attributes:
         training: The user's step; None for the default, which calls the model with the batch's inputs.
-        validation: The user's step for validation; None for that of training.
-        prefers_model_loss: No loss was given, so that of the model's output is used if it has one.
-        takes_logits: Of an output that has `logits`, the loss function gets only these.
+        validation: The user's step for validation; None to use the training step.
+        prefers_model_loss: No loss was given, so a loss in the model's output is used.
+        takes_logits: Of an output that has `logits`, the loss function gets only the logits.
         output_kind: The option of that name, such as "logits"; None if it is not given.
         class_axis: The option of that name, 1 or -1; None if it is not given.
-        input_names: The keywords of a list of inputs. This and the following are found on a first batch.
-        label_name: The keyword by which the model gets the labels, if it has a loss only then, and the batch has them
-            under another key or under none.
+        input_names: The keywords of a list of inputs. This and the following attributes are found on a first batch.
+        label_name: The keyword by which the model has to get the labels to compute its loss, if the batch does not
+            have the labels under that key.
         weight: What gives a training batch its weight.
         ignored_label: The label that the cross entropy of the step, the model or a loss function ignores.
         names: The further numbers of the training step.
-        validation_names: Those of validation.
-        summed_numbers: Those of `names` that are sums over a divided batch, so that its parts' numbers are added.
-        summed_scores: Those of "loss" and `validation_names` that are sums over a batch of validation.
+        validation_names: The further numbers of the validation step.
+        summed_numbers: The `names` whose numbers are sums over a batch, so that the parts' numbers are added.
+        summed_scores: The scores among "loss" and `validation_names` that are sums over a batch of validation.
         tracker: Reads the metrics that the model keeps itself, if it has any.
         loss_scale: The first factor for the loss, if the model computes in float16 by itself.
-        reduction: That of a loss which the step computes and can defer, as the compiled loss of Keras; else None.
-        defers_loss: In training, such a loss is returned as a `Criterion`.
+        reduction: The reduction of a loss that the step computes and can defer, as Keras' compiled loss; else None.
+        defers_loss: In training, the step returns that loss as a `Criterion`, and does not compute it yet.
         adds_parts: The loss of a batch is the sum of its parts' losses. With `defers_loss`, a `Criterion` adds them.
         counts_terms: The weight of a batch holds only among the batches or parts behind one optimizer step. In the
             means of an epoch, each optimizer step counts by its samples, as in Keras.
         reads_divisor: In training, a result has the divisor of its loss's cross entropy as its weight.
-        reads_any_mean: That holds for the divisor of any loss that is a single mean over a mask.
-        hides_graph: The step is compiled, or that loss lies in a checkpoint, so its divisor is recorded while it runs.
+        reads_any_mean: `reads_divisor` also applies to any loss that is a single mean over a mask.
+        hides_graph: The step is compiled, or its loss lies in a checkpoint, so the divisor is recorded as it runs.
         micro_batching: With `micro_batch`, what cuts the batches for `run_in_micro_batches`, and for training.
         amp: The 16-bit type of autocast in `run_with_amp`, and so in validations and probes; None for no autocast.
-        widens_inputs: Floats of 16 bits in a batch become float32, for a trial of such a step without autocast.
+        widens_inputs: Floats of 16 bits in a batch become float32, so that a trial can run without autocast.
         passes_features: The training step has given the model the features of a first batch as they are.
-        finds_output: In validation, a user's step that returns no "output" gets that of its call of the model with
-            the features as they are, and the labels of the batch.
+        finds_output: In validation, a user's step that returns no "output" gets the batch's labels, and the output
+            of the call in which it gives the model the unchanged features.
         asked_metrics: With `finds_output`, the metrics that the user has named. They replace the step's numbers of
             these names, and a batch without an output is refused.
     """
@@ -368,7 +368,7 @@ class BatchStep:
     def adapted_to(self, module: nn.Module, result: StepResult, samples: int) -> BatchStep:
         """The step with the names and the kind of weight that its `result` for a first batch of `samples` shows.
 
-        That of a model's own loss is left to `nnlo.model.own_loss`.
+        The weight of a model's own loss is left to `nnlo.model.own_loss`.
         """
         weight = BatchWeight.SAMPLES
         if self.training:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 class BatchGradient:
     """Computes the gradient of a batch's mean loss into the flat vector `gradient`, shape (layout.numel,).
 
-    `accumulation` says how, with `micro_batch`. The other arguments are those of `GradientStep`.
+    With `micro_batch`, `accumulation` says how the micro-batches add up. `GradientStep` describes the other arguments.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class BatchGradient:
         return loss
 
     def share_loss_scale(self, add_up: Callable[[Tensor], Tensor]) -> None:
-        """If the loss is scaled, scale it like the other workers, over which `add_up` sums a vector."""
+        """If the loss is scaled, keep the same scale on all workers. `add_up` sums a vector over the workers."""
         if isinstance(self._step, ScaledStep):
             self._step.add_up = add_up
 

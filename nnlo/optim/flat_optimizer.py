@@ -6,7 +6,7 @@ created. These functions of torch are private, so a kernel is used only after it
 step on a small example.
 
 A parameter without a gradient is left alone. torch keeps one step count for a whole slice of the vector, so the steps
-that each parameter has skipped are counted beside it. Once there are any, slices are stepped in pieces.
+that each parameter has skipped are counted apart. Once a step has been skipped, slices are stepped in pieces.
 
 `share_state` puts an optimizer's state into shared memory, so that several processes can take its steps.
 """
@@ -34,7 +34,7 @@ from nnlo.tensors.missing import MissingFinder, MissingLog, is_missing, mark_mis
 from nnlo.torch_compat import fused_adam, fused_adamw, fused_sgd, skip_compiler_import
 
 #: `x` <- Opt(x, gradient), given torch's state of the parameter and torch's settings of its group.
-#: With the keyword `found_inf`, a float32 scalar on the device, it changes nothing if that is 1.
+#: With the keyword `found_inf`, a float32 scalar on the device, the kernel changes nothing if the scalar is 1.
 Kernel: TypeAlias = "Callable[..., None]"
 
 #: Without a kernel, a step takes at most so many elements at a time, since torch makes temporaries of that size.
@@ -205,7 +205,7 @@ class FlatOptimizer:
 
     @cached_property
     def kernel_can_skip(self) -> bool:
-        """Whether there is a kernel, and this device's heeds `found_inf`."""
+        """Whether there is a kernel, and whether it heeds `found_inf` on this device."""
         if self._kernel is None:
             return False
         parameter = self._slices[0].parameter
@@ -232,7 +232,7 @@ class FlatOptimizer:
         return all(run_fused("descend", piece, rate) for *piece, rate in pieces)
 
     def _step_pieces(self, vector: Tensor, gradient: Tensor, missing: set[int]) -> None:
-        """Step all parameters but those at the offsets `missing`, each with its own step count."""
+        """Step each parameter with its own step count, except for the parameters at the offsets in `missing`."""
         optimizer = self.optimizer
         if not self._has_state:
             self.begin()
@@ -311,7 +311,7 @@ class FlatOptimizer:
         }
 
     def outline_state(self) -> None:
-        """If there is no state, create one whose tensors take no memory; they have to be replaced before a step."""
+        """If there is no state, create an outline of it, whose tensors take no memory. Replace them before a step."""
         self._has_state = True
         if self.optimizer.state or not self.has_known_state:
             return
@@ -390,7 +390,7 @@ class FlatOptimizer:
                     own = current.get(name)
                     if isinstance(own, Tensor) and isinstance(saved, Tensor) and is_outline(own):
                         is_alike = (saved.shape, saved.dtype, saved.device) == (own.shape, own.dtype, own.device)
-                        if is_alike and saved.untyped_storage().nbytes() == saved.nbytes:  # no view of a larger one
+                        if is_alike and saved.untyped_storage().nbytes() == saved.nbytes:  # no view of a larger tensor
                             current[name] = saved
         self.load_state_dict(state)
 
@@ -433,7 +433,7 @@ def state_bytes(optimizer: FlatOptimizer) -> int:
 def share_state(optimizer: FlatOptimizer, memory: Tensor, keeps: bool) -> None:
     """Move the optimizer's state, or its outline, into shared `memory`, which is uint8 of `state_bytes` bytes.
 
-    With `keeps`, this optimizer's values are copied there; otherwise it adopts those in `memory`.
+    With `keeps`, this optimizer's values are copied there; otherwise it adopts the values in `memory`.
     """
     start = 0
     for state, name, value in optimizer.state_tensors():

@@ -294,7 +294,7 @@ class ModuleOptimizer(FlatOptimizer):
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Raises OptionsError if the state is that of other parameter groups."""
+        """Load the state. Raises OptionsError if it was saved for other parameter groups."""
         self.adopt_state(map_tensors(state, torch.clone))
 
     def adopt_state(self, state: dict[str, Any]) -> None:
@@ -338,7 +338,7 @@ def explain_inseparable(optimizer: torch.optim.Optimizer) -> str:
 
 
 def _find_changed(values: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
-    """Those of `values` that are not what they were, or may have changed in place."""
+    """The entries of `values` that have been replaced, or may have changed in place."""
     return {
         key: value
         for key, value in values.items()

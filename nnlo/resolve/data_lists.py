@@ -23,11 +23,14 @@ def find_data_lists(data: DataArguments, source: ModelSpec, splits: bool, evalua
     """The training list, the validation list and, for a ready-made data set, its default options.
 
     The lists are those of the data set in --data, else those given, else the model's own, else those of a data set that
-    is ready for the model. Raises OptionsError.
+    is ready for the model.
 
     Args:
         splits: Whether a part of the training data is for validation, so that only a given validation list is used.
         evaluates: Whether the run only evaluates, and so needs no training list.
+
+    Raises:
+        OptionsError: If there are no data.
     """
     if data.data is None:
         train = data.train_data or source.call(source.get_train)

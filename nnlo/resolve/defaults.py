@@ -108,7 +108,11 @@ def select_compiled_optimizer(mode: str) -> dict[str, str]:
 
 
 def give_optimizer_to_workers(options: Values) -> dict[str, Any]:
-    """For a mode whose workers have the only optimizer, make `optimizer` and its settings theirs."""
+    """The options for a mode whose workers have the only optimizer: `optimizer` and its settings become theirs.
+
+    Raises:
+        OptionsError: If the optimizer or a setting is given in both ways.
+    """
     settings = optimizer_settings(build_options(OptimizerArguments, options))
     own_settings = options.get("worker_optimizer_params", {})
     if twice := settings.keys() & own_settings.keys():

@@ -74,7 +74,11 @@ def _are_all(given: object, kind: type) -> bool:
 
 
 def check_keywords(option_set: OptionSet, keywords: Values, function: str, is_of_keras: bool) -> dict[str, Any]:
-    """Like `check_values`, for the keywords of a call of `function`; drops those that are None."""
+    """The result of `check_values` for the keywords of a call of `function`, without those that are None.
+
+    Raises:
+        OptionsError: For a keyword that is unknown, or whose value is invalid.
+    """
     if refused := [name for name in DRIVER_OPTIONS if name in keywords]:
         fix = "call nnlo.evaluate() afterwards" if refused[0] in _TEST_OPTIONS else "drop it"
         raise OptionsError(f"{refused[0]} is an option of TrainingDriver that {function} does not have: {fix}")
@@ -87,7 +91,11 @@ def check_keywords(option_set: OptionSet, keywords: Values, function: str, is_of
 
 
 def check_values(option_set: OptionSet, values: Values, origin: str = "") -> dict[str, Any]:
-    """Convert and check options as `OptionSet.checked` does. Objects stay, but a Keras optimizer becomes a function."""
+    """Convert and check options. Objects stay as they are, but an optimizer of Keras becomes a function.
+
+    Raises:
+        OptionsError: For an invalid value. Its message begins with `origin`.
+    """
     plain = plain_options(values)
     objects = {name: value for name, value in values.items() if name not in plain}
     if "class_weights" in plain:

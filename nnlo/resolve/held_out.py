@@ -76,7 +76,11 @@ class HeldOutFiles:
         return JobPlan.of(manager.job).add(train_files=[], val_files=resolve_files(manager.val_list, TEST_SET.flag))
 
     def check(self) -> None:
-        """Refuse rows that are trained on, and inspect the files unless nothing precedes the test. Raises NnloError."""
+        """Refuse rows that are trained on, and inspect the files unless nothing precedes the test.
+
+        Raises:
+            NnloError: If a file cannot be read, or its samples are unlike those of the other files.
+        """
         resolved = self.resolved
         val_names = find_val_names(resolved.layers)
         train_files = []

@@ -210,7 +210,10 @@ def name_files(reader: Data, files: FileList) -> FileList:
 def find_prediction_reader(source: ModelSpec, files: FileList, seed: int) -> Data | None:
     """The `Data` of get_datasets() that reads the files of --predict; None if it returns none.
 
-    The validation's comes first, since the training's may augment the samples. Raises OptionsError.
+    The validation's `Data` is preferred, since the training's `Data` may augment the samples.
+
+    Raises:
+        OptionsError: If get_datasets() fails, or `generate_data` prepares the features and there is no `predict_step`.
     """
     seed_construction(seed, SeedPurpose.SPLIT)
     try:

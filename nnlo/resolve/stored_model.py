@@ -126,7 +126,10 @@ def make_builder(comm: Any, source: ModelSpec, options: Mapping[str, Any], param
     """The builder of the model that the user's options ask for.
 
     `params` are the arguments of get_model(). For --predict and --evaluate, those that are stored with the weights
-    replace all that the user has not given. Raises OptionsError or DataError.
+    replace all that the user has not given.
+
+    Raises:
+        OptionsError, DataError: If there should be a checkpoint to take the weights from, and there is none.
     """
     weights = build_options(WeightsArguments, options)
     builder = StoredModel(comm, source, weights.initial, **params)
@@ -175,7 +178,11 @@ def _report_unconfirmed_params(model: nn.Module, path: Path, params: str, trains
 
 
 def _take_params(builder: StoredModel, stored: Mapping[str, str], given: Mapping[str, Any]) -> dict[str, Any]:
-    """The stored arguments that get_model() needs and the user has not given. Refuses digests and permissions."""
+    """The stored arguments that get_model() needs to build the trained model, without those that the user has given.
+
+    Raises:
+        OptionsError: If the model needs a value of which only a digest is stored, or a value that holds a permission.
+    """
     current = describe_params(builder)
     wanted = set(find_changed_params(stored, current))
     wanted |= {name for name in stored if name not in current and builder.source.takes_param(name)}

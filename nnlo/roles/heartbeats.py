@@ -40,7 +40,7 @@ class HeartbeatSender:
 
 
 class HeartbeatReceiver:
-    """Rank 0's end; `workers` are peer ids in `transport`.
+    """Receives the workers' heartbeats on rank 0. `workers` are peer ids in `transport`.
 
     Attributes:
         channels: The channel from each worker that is not lost.

@@ -59,8 +59,11 @@ def list_given_objects(job: JobPlan, callbacks: Iterable[object] = ()) -> list[o
 def keep_metrics_local(model: nn.Module, given: Iterable[object], is_group_unasked: bool) -> Iterator[None]:
     """A context in which metrics score only what this rank gives them. Afterwards they are as before.
 
-    The metrics may lie in the model, or in the modules among `given`. Unless nnlo has started the default group for
-    itself (`is_group_unasked`), torchmetrics are left alone: a script with a group of its own may rely on their sums.
+    Args:
+        model: The model, with its metrics.
+        given: Further objects. Those that are modules may be or contain metrics.
+        is_group_unasked: Whether nnlo has started the default group for itself. If not, torchmetrics are left alone,
+            since a script with a group of its own may rely on their sums.
     """
     with ExitStack() as stack:
         stack.enter_context(adapter_of(model).ignore_process_group())

@@ -128,7 +128,13 @@ class ValidationLead:
 
 @dataclass(eq=False)
 class ValidationHelper:
-    """A worker's end."""
+    """A worker's side of a validation that rank 0 shares with the workers.
+
+    Args:
+        transport: The group of rank 0 and the workers.
+        spare: Memory of the weights' size that holds nothing between two rounds; None if there is none.
+        attributes: Repeats what callbacks have set.
+    """
 
     transport: Transport  # the group of rank 0 and the workers
     job: JobPlan

@@ -58,7 +58,15 @@ _SIGNALLED = "a signal to another rank"
 
 @dataclass(eq=False)
 class RankScoring:
-    """One rank's part in scoring. Every rank of the job calls `adapt`, and then `run`."""
+    """One rank's part in scoring. Every rank of the job calls `adapt`, and then `run`.
+
+    Args:
+        ranks: The ranks that compute, beginning with 0.
+        job: The job, with its weighted loss.
+        state: This rank's model, on its device.
+        sample: A few samples of the data, on the ranks that compute.
+        signals: Catches the signals that end the pass with `Preempted`.
+    """
 
     transport: Transport
     ranks: Sequence[int]  # the ranks that compute, beginning with 0
@@ -225,8 +233,14 @@ def read_first_batch(job: JobPlan, loader: BatchLoader) -> Batch:
 class _FirstBatch:
     """Runs the step on the first batch of a pass, or on its first micro-batch. Raises OptionsError.
 
-    The model in `state` is in eval mode, and the job's loss, its metrics and the batch are on the model's device.
-    `facts` are what the step has shown, and `may_have_summed` whether it has shown a sign of a sum over the samples.
+    Args:
+        job: The job, whose loss and metrics are on the model's device.
+        state: The saved model, which is in eval mode.
+        batch: The batch, on that device.
+
+    Attributes:
+        facts: What the step has shown.
+        may_have_summed: Whether it has shown a sign of a sum over the samples.
     """
 
     def __init__(self, job: JobPlan, state: SavedState, batch: Batch) -> None:

@@ -139,7 +139,11 @@ def _score(state: SavedState, loss: Loss, batch: Batch) -> dict[str, float]:
 
 
 class SumRecorder(TorchFunctionMode):
-    """Watches a real call of a step for signs of a sum, so that an evaluation calls other steps only on its batches."""
+    """Watches a real call of a step for signs of a sum, so that an evaluation calls other steps only on its batches.
+
+    Args:
+        samples: The size of the batch.
+    """
 
     def __init__(self, samples: int) -> None:
         super().__init__()

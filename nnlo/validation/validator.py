@@ -43,7 +43,13 @@ class ExtraModels(Protocol):
 
 
 class Sharing(NamedTuple):
-    """What workers need to take part. `model` has the validator's weights; the `train_samples` stay with rank 0."""
+    """What a validation needs so that workers can take part.
+
+    Attributes:
+        begin_pass: Begins a pass over the validation data.
+        model: Holds the weights of the validator's module.
+        train_samples: The size of the training set, whose pass stays with rank 0.
+    """
 
     begin_pass: Callable[[ValidationModel], SharedPass]
     model: ValidationModel

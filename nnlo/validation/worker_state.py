@@ -179,9 +179,14 @@ def open_giver(transport: Transport, job: JobPlan, context: RankContext) -> Stat
 
 
 class StateReceiver:
-    """Rank 0's end, in the group of rank 0 and the workers: gives the validated and saved model the worker's state.
+    """On rank 0, loads the first worker's state into the model that is validated and saved.
 
-    `latest` is the state that the model has got last; empty if training has changed none.
+    Args:
+        transport: The group of rank 0 and the workers.
+        timeout: Gives up the worker if it is silent for too long.
+
+    Attributes:
+        latest: The state that the model has got last; empty if training has changed none.
     """
 
     def __init__(self, transport: Transport, job: JobPlan, context: RankContext, timeout: Timeout) -> None:

@@ -77,7 +77,11 @@ def read_export_inputs(job: JobPlan, module: nn.Module) -> ExampleCall | None:
 
 
 def observe_call(job: JobPlan, module: nn.Module, batch: Batch, validates: bool = False) -> ExampleCall:
-    """The step's first call of the model, in validation if `validates`. Changes nothing. Raises OptionsError."""
+    """Return how the step first calls the model; the validation step if `validates`. This changes nothing.
+
+    Raises:
+        OptionsError: If the call is not known, or has an argument that can be neither an input nor a constant.
+    """
     with SavedState(module, is_sparing=True) as state:
         watcher = _StepWatcher(job, state, validates)
         if has_sample_rows(batch):

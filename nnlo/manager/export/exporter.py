@@ -33,7 +33,10 @@ def make_exporter(
 
     What `--predict` runs besides the model gets a warning if it changes values. What only selects or arranges them is a
     part of reading the files, so the line on the export's inputs names it. That line also names a subclass's method,
-    which may leave the features alone, and says if the job's step changes the inputs. Raises OptionsError.
+    which may leave the features alone, and says if the job's step changes the inputs.
+
+    Raises:
+        OptionsError: If the arguments of the model are not known.
     """
     source = job.builder.source if isinstance(job.builder, ModelPytorch) else None
     if source and (description := source.describe_output(module)):

@@ -56,7 +56,7 @@ class OrderChoices:
 
     job: JobPlan
     source: FileSource  # the samples of this rank
-    index: SampleIndex  # those of all ranks
+    index: SampleIndex  # the samples of all ranks
     chunk_rows: Mapping[str, int]  # the rows in a chunk of each file; 0 if it is loaded whole
     sample_bytes: int  # the size of a sample in the shuffle buffer
     stays_in_memory: bool  # whether all windows are kept once they have been read

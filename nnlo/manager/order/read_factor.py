@@ -1,4 +1,7 @@
-"""Estimates from the shapes alone how often all workers together decode the training files in an epoch."""
+"""Estimates from the shapes alone how often all workers together decode the training files in an epoch.
+
+`order_choices.py` explains units, windows and streams.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +23,13 @@ _WARNED_FACTOR = 2
 
 
 def estimate_reads(choices: OrderChoices, choice: OrderChoice) -> float:
-    """The decoded samples of an epoch over all samples."""
+    """Return how often an epoch decodes each sample, on average; 1 if nothing is decoded twice."""
     readers = _count_fixed_readers(choices) or _count_window_readers(choices, choice)
     return readers * _count_unit_windows(choices, choice)
 
 
 def _count_fixed_readers(choices: OrderChoices) -> float | None:
-    """The mean number of workers that read a unit, if the options decide that and the order does not."""
+    """The mean number of workers that read a unit, if the options fix that number; None if it depends on the order."""
     workers = choices.job.topology.workers
     if choices.job.config.sample_sizes is not None:
         return workers  # any sample of a batch may go to any worker
@@ -72,13 +75,17 @@ def _count_stream_readers(choices: OrderChoices, streams: int) -> float:
 
 
 def _count_unit_windows(choices: OrderChoices, choice: OrderChoice) -> float:
-    """The mean number of windows that have samples of a unit."""
+    """The mean number of windows that have samples of a unit. Each of these windows decodes the whole unit."""
     unit = choices.unit
-    pieces = float(math.ceil(unit / choice.window))
-    pieces = max(pieces, min(pieces * choice.level.reads, unit * choice.level.stretches / choice.window, unit))
-    if not choice.is_aligned:
-        pieces += (unit - 1) / choice.window
-    return min(pieces, math.ceil(choices.source.largest_part / choice.window))
+    fewest = float(math.ceil(unit / choice.window))  # a unit that is larger than a window fills several
+    # To mix the samples, a unit is cut into stretches, each of which goes to another window. A stretch has at least
+    # one sample, and the mixing level limits how much more reading the stretches may cause.
+    stretches = unit * choice.level.stretches / choice.window
+    windows = max(fewest, min(fewest * choice.level.reads, stretches, unit))
+    if not choice.is_aligned:  # each border between two samples of the unit may also be the border of a window
+        windows += (unit - 1) / choice.window
+    all_windows = math.ceil(choices.source.largest_part / choice.window)
+    return min(windows, all_windows)
 
 
 def describe_reading(choices: OrderChoices, choice: OrderChoice) -> str:

@@ -90,8 +90,10 @@ async def choose_order(
     """Choose how the training samples are shuffled, and return the data plan for that order.
 
     Every rank must call this, once the checkpoint to resume from is known. A checkpoint or record that names no order
-    was begun in blocks of consecutive samples, and keeps that order. `cleanup` frees large shuffle buffers. Raises
-    DataError on every rank.
+    was begun in blocks of consecutive samples, and keeps that order. `cleanup` frees large shuffle buffers.
+
+    Raises:
+        DataError: On every rank, if a file or the record to replay cannot be read.
     """
     source = context.train_data.source
     if source is None and context.train_data.order is None:

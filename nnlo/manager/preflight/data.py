@@ -30,7 +30,7 @@ async def plan_data(transport: Transport, job: JobPlan) -> tuple[TrainingDataPla
 async def find_earlier_order(transport: Transport, job: JobPlan, module: nn.Module, names: DataNames) -> DataNames:
     """Return the names of an earlier training whose columns were in another order than in `names`; else nothing.
 
-    The earlier training is the run that the job resumes, or else the one that the weights of `module` are from.
+    The earlier training is the run that the job resumes, or else the run that the weights of `module` are from.
     Every rank must call this.
     """
 

@@ -92,7 +92,7 @@ def _probe_part_or_batch(job: JobPlan, state: SavedState, train: TrainingDataPla
     except OptionsError as error:
         samples = count_global_batch(job, train)
         if job.divides_batches and job.syncs_plain_norms and list_norms(state.module, includes_plain=True):
-            # Unlike torch's layer, a synchronised one takes a single row, such as the only flagged row of a part.
+            # Unlike torch's layer, a synchronised layer takes a single row, such as the only flagged row of a part.
             with suppress(OptionsError), SyncNorms(state.module, WholeGroup(Recording(), samples), True).synchronize():
                 return probe_training(job, state, train.sample, finds_unused)
         whole = repeat_samples(train.sample, state.module, samples) if job.divides_batches else None

@@ -49,7 +49,7 @@ def describe_for_optimizer(job: JobPlan, agreement: Agreement, module: nn.Module
             _try_optimizer(job, spec, model)
     if spec is not None and spec.may_decay(model.groups):
         model.unused = agreement.unused
-    release_freed_memory(layout.numel * layout.dtype.itemsize)  # that of the trials
+    release_freed_memory(layout.numel * layout.dtype.itemsize)  # what the trials have freed
     return model
 
 

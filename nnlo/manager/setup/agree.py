@@ -54,7 +54,7 @@ async def agree(
     """Merge all ranks' `facts` about the model into one objective, one message layout and its `StepState`.
 
     Every rank must call this. It does not run the model. With `shares_loss`, rank 0 and the only worker use the very
-    same buffers of the loss modules, so no message carries these. Raises OptionsError on every rank.
+    same buffers of the loss modules, so no message carries them. Raises OptionsError on every rank.
     """
     own = [step and asdict(step) for step in (facts.training, facts.validation)]
     own_traits = {name: traits.value for name, traits in facts.variables.items()}
@@ -86,7 +86,7 @@ def _merge_traits(by_rank: Sequence[Mapping[str, int]]) -> dict[str, Trait]:
 
 
 async def _follows_batches(transport: Transport, job: JobPlan) -> bool:
-    """Whether the running statistics are to follow each batch. Those of a single worker do so by themselves."""
+    """Whether the running statistics are to follow each batch. With a single worker, they do anyway."""
     if job.topology.workers == 1 or job.splits_batches:  # the parts of a split batch count as one
         return False
     if record := job.config.replay.replay:

@@ -40,7 +40,10 @@ _NAME_FIX = "drop it, or give fit() an array"
 async def prepare_shares(transport: Transport, job: JobPlan, context: RankContext) -> int:
     """Check `--batch-shares`; return the most batches that any worker prefetches if shares are automatic, else 0.
 
-    Every rank must call this, once the checkpoint to resume from is known. Raises OptionsError on every rank.
+    Every rank must call this, once the checkpoint to resume from is known.
+
+    Raises:
+        OptionsError: On every rank, if a new run does not have a share for each worker.
     """
     if job.config.ranks.fixed_shares:
         await run_on_rank_zero(transport, partial(_check_share_count, job, context.resuming))

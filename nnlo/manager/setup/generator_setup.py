@@ -137,7 +137,7 @@ async def plan_generator(
         measured = BatchRange(partial(loader, copy_with_own_list(data), locator=locator))
     else:
         measured = BatchRange(partial(choose_evaluation_loader(data, seed), unsharded, epoch_seed=epoch_seed))
-    # One that shards itself may rely on drawing what the other workers draw.
+    # A generator that shards itself may rely on drawing what the other workers draw.
     has_own_order = starts and probe.draws and probe.shards_files and not data.shards_itself
     watchers = [
         *watch_count(transport, job, data, probe.sample, counts[:1] if in_turn[0] else counts),
@@ -283,7 +283,9 @@ async def follow_torch_group(
     """Return the data plan, changed so that nnlo does not shard a stream that shards itself by torch.distributed.
 
     Every rank must call this, once the workers' process group exists; `is_member` says whether this rank is in it.
-    Raises OptionsError on every rank.
+
+    Raises:
+        OptionsError: On every rank, if a stream fails in the group, or shards itself where all of it is needed.
     """
 
     def read_validation(data: IterableData) -> list[list[float]]:
@@ -700,7 +702,10 @@ async def plan_generator_validation(
 ) -> ValidationDataPlan:
     """Return the data plan for a validation generator, seeded so that every validation sees the same samples.
 
-    `epoch_samples` are those of an epoch of the training; 0 if there is none. Raises DataError on every rank.
+    `epoch_samples` are those of an epoch of the training; 0 if there is none.
+
+    Raises:
+        DataError: On every rank, if it yields no sample.
     """
 
     def require_batch() -> None:

@@ -24,9 +24,10 @@ def plan_norms(
 ) -> tuple[str, bool]:
     """Return the `whole_reason` that the BatchNorm layers need, and whether the ranks have to meet at these layers.
 
-    The ranks that share a batch add up their statistics at each layer. With micro-batches, each rank takes whole ones
-    instead. If the step cannot wait for other workers, a split batch is computed whole. Where ranks share batches,
-    frozen layers are prepared too, since a callback or a step may unfreeze them; they exchange nothing until then.
+    The ranks that share a batch add up their statistics at each layer. With `micro_batch`, each rank takes whole
+    micro-batches instead. If the step cannot wait for other workers, a split batch is computed whole. Where ranks share
+    batches, frozen layers are prepared too, since a callback or a step may unfreeze them. Until then, they exchange
+    nothing.
 
     Raises:
         OptionsError: If `--sync-batchnorm` is given without split batches, and the workers cannot meet at the layers.

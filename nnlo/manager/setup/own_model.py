@@ -66,8 +66,10 @@ def build_model(job: JobPlan) -> nn.Module:
 async def borrow_model(transport: Transport, job: JobPlan, loan: ExitStack) -> nn.Module:
     """Build and return this rank's model. Closing `loan` gives its parameters their own memory back.
 
-    Every rank must call this. A worker that runs in the process of rank 0 shares rank 0's model. Raises OptionsError on
-    every rank.
+    Every rank must call this. A worker that runs in the process of rank 0 shares rank 0's model.
+
+    Raises:
+        OptionsError: On every rank, if a model cannot be built.
     """
     rank = transport.rank
     built = job.built_modules

@@ -172,8 +172,10 @@ def probe_training(job: JobPlan, state: SavedState, sample: ProbeBatch, finds_un
     """Try the training step, loss and metrics without side effects; return what the step outputs and changes.
 
     The loss and the metrics must be on the model's device. Most models take one forward pass, on a few samples of
-    `sample`. With `finds_unused`, the whole batch is taken, to look for parameters without a gradient. Raises
-    OptionsError.
+    `sample`. With `finds_unused`, the whole batch is taken, to look for parameters without a gradient.
+
+    Raises:
+        OptionsError: If the step fails, gives no gradient, or returns what cannot be recorded.
     """
     with add_data_hint(sample.schema), GatherCalls() as calls:
         facts = try_on_device(state.module, partial(_probe_training, job, state, sample, finds_unused))
@@ -394,7 +396,7 @@ def _run_recorded(
 def probe_validation(job: JobPlan, state: SavedState, sample: ProbeBatch, label_name: str | None = None) -> StepFacts:
     """Try the validation step, loss and metrics in eval mode, and return what they show. Raises OptionsError.
 
-    `label_name` is that of the training step, if that has been tried.
+    `label_name` is the training step's keyword for the labels, if that step has been tried.
     """
     module = state.module
 
@@ -566,7 +568,7 @@ def _find_own_weight(
 ) -> tuple[BatchWeight, bool]:
     """Return what the model's own loss is the mean over, and whether that is certain.
 
-    That is found on one forward pass, since merging the losses of micro-batches needs that very weight.
+    The weight is found on one forward pass, since merging the losses of micro-batches needs that very weight.
     """
     x, y = batch_on_device(batch, module)
     samples = batch.samples

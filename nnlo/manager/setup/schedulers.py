@@ -37,7 +37,11 @@ from nnlo.training.plan.job_plan import JobPlan
 
 
 def adopt_schedulers(job: JobPlan, module: nn.Module) -> SchedulerFunction | None:
-    """Return what builds the schedulers of the user's optimizer function, or else the job's. Raises OptionsError."""
+    """Return what builds the schedulers that the user's optimizer function returns, or else the job's own schedulers.
+
+    Raises:
+        OptionsError: If the function fails, or the job has another scheduler or rate.
+    """
     spec = job.torch_optimizer
     if spec is None or spec.kind is not None:
         return job.scheduler

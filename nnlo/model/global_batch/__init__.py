@@ -2,7 +2,7 @@
 
 In `fit`, the `GradientEngine` awaits `StepCalls.gather` between the forward pass and a gathered loss. For `nnlo.gather`
 and BatchNorm (`model/sync_norm/`, `keras/norms.py`), a `PausingEngine` runs the step in a thread, which waits for each
-of the `StepCalls`. On CPUs, the round's statistics are the last of these calls. With split batches, a
+of the `StepCalls`. On CPUs, the round's statistics are the last call. With split batches, a
 `RetryingEngine` computes a batch whole if the workers' calls of BatchNorm differ. Custom loops use `loop/gather/`.
 
 A loss that is a sum of means needs no gather: `terms/` lets each of its terms count by its own divisor.

@@ -58,7 +58,7 @@ def join_with_gradients(parts: Sequence[TensorParts], own: Sequence[Tensor], flo
 
 
 def choose_backward_sum(add_up: T, add_up_gradients: T) -> tuple[T, T]:
-    """Return the all-reduce to use in the running backward pass, and then the one for its double backward.
+    """Return the all-reduce to use in the running backward pass, and the all-reduce for its double backward.
 
     With `create_graph`, as for forces or a gradient penalty, the pass belongs to the step's forward computation, and
     uses `add_up`. An ordinary backward pass uses `add_up_gradients`.
@@ -235,7 +235,7 @@ def walk_graph(roots: list[Any], is_left_out: Callable[[Any], bool]) -> Iterator
 
 
 def is_gather(node: Any) -> bool:
-    """Whether an autograd node is that of a gather, or stands in for one in a trial."""
+    """Whether an autograd node belongs to a gather, or to a trial's stand-in for a gather."""
     return hasattr(node, "joins_rows")
 
 

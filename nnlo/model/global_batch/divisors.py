@@ -1,8 +1,9 @@
-"""Finds the one divisor by which batches or micro-batches count that are computed one after another.
+"""Finds the divisor by which a batch or a micro-batch counts, if several are computed one after another.
 
-Their gradients are added up before all divisors are known, so their terms cannot count apart as in `terms/`. They count
-by the divisors of the loss's cross entropies, or else by that of its only term. Where there is no graph to read, as in
-validation and in compiled code, a `DivisorRecorder` computes the divisor from the arguments of the cross entropies.
+Their gradients are added up before all divisors are known, so their terms cannot count apart as in `terms/`. Each
+counts by the divisor of its loss's cross entropies, or else by the divisor of the loss's only term. Where there is no
+graph to read, as in validation and in compiled code, a `DivisorRecorder` computes the divisor from the arguments of the
+cross entropies.
 """
 
 from __future__ import annotations

@@ -33,12 +33,12 @@ class LossRule:
         summary: The decision in words, for the first line of the log.
         decision: For checkpoints: "batch" or "part", or "none" if there was nothing to decide.
         ignored_label: What the labels of parts of unequal length are padded with; None if the loss allows no padding.
-        pads_at_start: Whether that padding goes before the labels, as that of `collate_fn` does.
+        pads_at_start: Whether that padding goes before the labels, as the padding of `collate_fn` does.
         compared_inputs: Pairs of positions in `list_loss_rows`: an output, and labels that it is compared with.
-        has_sample_sizes: Whether the job has that option, which rules out `collate_whole` as a cure.
+        has_sample_sizes: Whether the job has the option `sample_sizes`, which rules out `collate_whole` as a cure.
         adds_parts: The loss is a sum over samples. What is gathered is then only the loss of each part.
         reads_form: Batches are divided, and the user's torch code computes the loss, whose graph shows its terms.
-        may_weigh_terms: Each part is computed in one eager pass, so that these terms can count by their own divisors.
+        may_weigh_terms: Each part is computed in one eager pass, so that each term can count by its own divisor.
     """
 
     most_bytes: float = 0

@@ -30,7 +30,7 @@ _TORCH_MEANS = (
     F.poisson_nll_loss, F.smooth_l1_loss, F.soft_margin_loss,
 )  # fmt: skip
 _MEANS = ("mean", "batchmean", "sum_over_batch_size", "mean_with_sample_weight")
-#: Those of Keras' own losses that relate the samples of a batch to each other.
+#: The losses of Keras that relate the samples of a batch to each other.
 _KERAS_BATCH_LOSSES = ("circle", "dice", "tversky")
 
 

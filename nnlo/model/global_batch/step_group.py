@@ -130,7 +130,7 @@ def gather(value: T) -> T:
 
 
 def find_gather() -> Gather:
-    """Return what implements `nnlo.gather` now: the step's function, the custom loop's, or one that joins nothing."""
+    """Return the step's or the custom loop's implementation of `nnlo.gather`, or else a function that joins nothing."""
     return _STEP_GATHER.get() or (LOOP_GATHERS[-1] if LOOP_GATHERS else lambda _: None)
 
 
@@ -140,7 +140,7 @@ def is_in_step_of_nnlo() -> bool:
 
 
 def read_part(value: Any, sizes: Collection[int], memory: ListMemory) -> Part:
-    """Take apart what a `Gather` gets. The other arguments are those of `Piece`."""
+    """Take apart what a `Gather` gets. `Piece` describes the other arguments."""
     part = value if isinstance(value, Part) else Part([Piece(value, sizes, memory)])
     check_untransformed(part.tensors)
     return part

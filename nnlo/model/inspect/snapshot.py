@@ -36,10 +36,10 @@ _NUMBERS = (bool, int, float)
 
 
 class Snapshot:
-    """What has been added, as it was then. `restore` may be called many times, and is at the end of a `with` block.
+    """Holds objects as they were when they were added. `restore` brings them back, as often as it is called.
 
-    A probe does not know what its pass will change, and adds the `attributes` and the `members`. A step of the training
-    adds only the `variables` that probes have seen change; see `StepState`.
+    The end of a `with` block restores too. A probe does not know what its pass will change, and adds the `attributes`
+    and the `members`. A step of the training adds only the `variables` that probes have seen change; see `StepState`.
     """
 
     def __init__(self) -> None:

@@ -29,7 +29,7 @@ class GradientStep:
         differentiate: runs the backward pass of a loss.
 
     Attributes:
-        complete: makes the final result of a forward pass, as with the rows of other workers.
+        complete: turns the result of a forward pass into the final result, as by joining other workers' rows.
         weigh: gets the loss of a batch, once `batch_weight` is known, and returns what is to be differentiated.
     """
 
@@ -56,7 +56,7 @@ class GradientStep:
 
     @property
     def batch_weight(self) -> float | None:
-        """From the start of a backward pass, the weight of its batch in means; None if that is its number of samples.
+        """From the start of a backward pass, the weight of its batch in means; None if the samples are the weight.
 
         This waits for the device if only the device knows the weight.
         """
@@ -68,7 +68,7 @@ class GradientStep:
     def divisor(self) -> float | None:
         """What the total of the batch's losses was divided by for the backward pass.
 
-        That is `batch_weight`, unless the batch has no weight and yet a total, which is then differentiated as it is.
+        The divisor is `batch_weight`. It is 1 if the batch has the weight 0, but its losses still have a total.
         """
         return self._divisor_for(self.batch_weight)
 
@@ -77,7 +77,7 @@ class GradientStep:
         return 1.0 if is_total else weight
 
     def start(self, x: Any, y: Any, samples: int | None = None) -> StepResult:
-        """Run the forward pass of a batch: for `__call__`, or ahead of it, which then goes on from the result."""
+        """Run the forward pass of a batch. If this is called ahead, the next `__call__` goes on from its result."""
         if not self.module.training:
             self.module.train()
         self._started = self._forward(x, y)

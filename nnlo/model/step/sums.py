@@ -59,7 +59,7 @@ def add_sums(sums: Tensor, value: Tensor, result: StepResult, metrics: Sequence[
 def add_numbers(sums: Tensor, result: StepResult, names: Sequence[str], summed: Collection[str], weight: float) -> None:
     """Add a step's numbers to the first of `sums`: a mean `weight` times, and a number in `summed` as it is.
 
-    A number may be a tensor on a device. Nothing is copied from or to that.
+    A number may be a tensor on a device. Nothing is copied between the host and the device.
     """
     sums = sums[: len(names)]
     terms = [(result.numbers[name], 1.0 if name in summed else weight) for name in names]

@@ -32,7 +32,7 @@ class BatchGroup:
     """One rank's view of the ranks that compute a gradient together. All of them make the same calls.
 
     Args:
-        ranks: These ranks. If one is lost, the others form a new `BatchGroup`.
+        ranks: The transport among these ranks. If a rank is lost, the others form a new `BatchGroup`.
         engine: Runs the step on this rank's part.
         link: Sums tensors on a device or by torch.distributed; None if `ranks` sums them on the CPU.
         cut: Divides each batch; None if each rank has a batch of its own.
@@ -82,7 +82,7 @@ class BatchGroup:
         return lambda vector: wait_for(ranks, ranks.all_reduce(vector))
 
     def make_buffer_sum(self) -> BufferSum:
-        """The sum of the buffers for a reducer on the `link`, which saves `combine_buffers` a wait for the device."""
+        """Let a reducer on the `link` sum the buffers too, so that `combine_buffers` need not wait for the device."""
         assert self.link is not None
         self.buffer_sum = BufferSum(self.link, self._arena.buffers, self._averages_buffers, self._norms)
         return self.buffer_sum
@@ -124,7 +124,7 @@ class BatchGroup:
             self.norms_sum = self._norms.make_summand()
             await self.add_up(self.norms_sum if own_samples else self.norms_sum.zero_())
         counters = self._arena.counters
-        if self._cut and not all(samples) and counters.numel():  # ranks with empty parts get them from another
+        if self._cut and not all(samples) and counters.numel():  # a rank with an empty part gets another's counters
             shared = counters.to("cpu", copy=True)
             root = next(rank for rank, count in enumerate(samples) if count)
             await self.ranks.wait([self.ranks.broadcast(shared, root)])
@@ -135,7 +135,7 @@ class BatchGroup:
     async def catch_up(self, stats: Sequence[RoundStats], may_have_rested: bool = False) -> None:
         """After `combine_buffers`, give the ranks whose parts were empty the variables that the step has advanced.
 
-        With `may_have_rested`, a rank that has samples may have had none of the last batch.
+        With `may_have_rested`, a rank that has samples in this round may still have had no part of the last batch.
         """
         samples = [rank.samples for rank in stats]
         if self._cut and not self._cut.is_whole and any(samples) and (may_have_rested or not all(samples)):

@@ -3,11 +3,12 @@
 Between the forward and the backward pass, the workers compare the forms of their losses, and each term gets its share
 (`model/global_batch/terms/`). A form that no trial has seen is tried before it is applied. The trial is also repeated
 at the start of each epoch, though after the 10th at most once in 200 steps. Once it finds a fault, one worker computes
-each batch whole. So it does with a single batch whose terms cannot get their shares.
+each further batch whole. If the terms of a single batch cannot get their shares, only that batch is computed whole.
 
-That meeting would cost a small step on a CPU a fifth of its time. There, a worker takes the usual case for granted, and
-sends a `digest` of its loss with the round's statistics. If the digests differ, the workers compute the batch again,
-and meet in each step until the next such trial.
+On a CPU, the meeting between the passes would take a fifth of a small step's time. So there the comparison is
+*deferred*: a worker assumes that all terms have their shares, and sends a `digest` of its loss with the round's
+statistics. If the digests differ, the workers compute the batch again, and meet in each step until the next trial at
+the start of an epoch.
 
 No checkpoint holds any of this. A resumed run, and a group that has lost a worker, begin with a trial.
 """
@@ -56,7 +57,7 @@ _DIFFERENT = (
     "own, also for no rows"
 )
 _REASONS = {WeightingPlan.DIFFERENT: _DIFFERENT, WeightingPlan.IN_DOUBT: IN_DOUBT, WeightingPlan.HIDDEN: HIDDEN}
-#: So many epochs begin with a trial. A later one does if so many steps have passed since the last trial.
+#: So many epochs begin with a trial. A later epoch does if so many steps have passed since the last trial.
 _TRIED_EPOCHS = 10
 _STEPS_BETWEEN_TRIALS = 200
 #: Batches are computed whole for good if so many steps have passed, and no trial has vouched for any form.
@@ -81,9 +82,9 @@ class DivisionGuard:
     """Decides how each divided batch goes on. A step calls `begin`, `read`, `compare` and `complete`.
 
     Attributes:
-        trial: Repeats the set-up's comparison; None if the user has turned that off, or the job cannot have it.
+        trial: Repeats the set-up's comparison; None if the user has turned the comparison off, or it cannot help.
         defers: Whether the workers compare their digests after the step, in the place of `compare`.
-        digest: That of the present part's loss, if they do.
+        digest: While `defers` is true, the digest of the present part's loss.
     """
 
     def __init__(self, job: JobPlan, context: RankContext, loss: Loss) -> None:
@@ -107,7 +108,7 @@ class DivisionGuard:
 
     def connect(self, calls: StepCalls) -> None:
         """Go on with a new group of workers."""
-        if hasattr(self, "_calls"):  # whose workers may have been interrupted in a trial
+        if hasattr(self, "_calls"):  # the old group may have been interrupted in a trial
             self._next_epoch, self._steps_since_trial = 0, math.inf
         self._calls = calls
         self._may_defer = self.defers = False
@@ -184,7 +185,7 @@ class DivisionGuard:
         return summarise_result(result, form, self._summarise, math.nan, reads_devices)
 
     def _choose_next_action(self, form: Form) -> NextAction:
-        """Try a new form in its steps 1, 2, 4, 8 and so on, until a trial has shown it."""
+        """Try a new form in its 1st, 2nd, 4th, 8th, ... step, until it passes. Its other steps are computed whole."""
         self._new_form = None
         if not self._is_new(form) or self._calls.has_given_up:
             return NextAction.DONE
@@ -230,7 +231,7 @@ class DivisionGuard:
             assert self._started is not None and self._torch_group is not None
             summands = make_summands(self._started[1], len(comparison.terms), self._device)
             sums = summands.clone()
-            self._torch_group.all_reduce(sums).wait()  # the device does, and the host goes on
+            self._torch_group.all_reduce(sums).wait()  # only the device waits, and the host goes on
             shares = find_shares(summands, sums, comparison.share(own, "samples"))
         elif plan is WeightingPlan.BY_DIVISORS:
             shares = comparison.find_shares(own)
@@ -261,7 +262,7 @@ class DivisionGuard:
         await self._agree(NextAction.TRY if is_right else NextAction.WHOLE, fault)
 
     def complete(self, result: StepResult) -> StepResult:
-        """The `GradientStep.complete` of such a step. One that fp16 repeats has a new graph, and the same shares."""
+        """Give the terms their shares, as `GradientStep.complete`. If fp16 repeats the step, the shares stay."""
         started, self._started = self._started, None
         if self._weigh:
             return self._weigh(*started or self._read_form(result))

@@ -1,4 +1,4 @@
-"""Computes the batches of a worker's updates, one after the other; `step/part.py` computes each of them."""
+"""Computes the batches of a worker's updates, one after the other. `step/part.py` runs the step on each batch."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from nnlo.runtime.rng import RngState
 from nnlo.training.kind import Groups
 from nnlo.training.plan.job_plan import JobPlan
 
-#: The updates before which what is taken for constant is checked, so that a warning comes early and costs little.
+#: Before these updates, nnlo checks the tensors that it takes for constant. So a warning comes early, and costs little.
 _STATE_CHECKS = frozenset(8**power for power in range(2, 9))
 
 
@@ -34,11 +34,11 @@ class ComputeResult:
     """The batches behind one update: `first` to `first + count - 1` of an epoch.
 
     Attributes:
-        samples: The number of samples in them.
-        busy: The seconds that they took; on a device, without those of `GradientEngine.wait_for_device`.
+        samples: The number of samples in these batches.
+        busy: The seconds that they took; on a device, without the time in `GradientEngine.wait_for_device`.
         exhausted: The user's generator has ended.
-        unread: The number of samples in a batch that could not be read, which is then the only one; or the number
-            of samples that a `collate_fn` has left out. They count towards the epoch.
+        unread: The samples that count towards the epoch, but were not computed. Either a `collate_fn` has left them
+            out, or their batch could not be read, and is then the only batch of the update.
     """
 
     epoch: int
@@ -57,9 +57,9 @@ def _keep_small_data(prefetcher: Prefetcher, job: JobPlan, device: torch.device,
 
 
 class GradientEngine(PartStep):
-    """Reads the batches that were assigned to a worker, and computes those of each update.
+    """Reads the batches that were assigned to a worker, and computes the gradients for each update.
 
-    It sends each batch to the device while the one before is computed. The arguments are those of `PartStep`.
+    It sends the next batch to the device while the present batch is computed. It takes `PartStep`'s arguments.
     """
 
     def __init__(self, transport: Transport, job: JobPlan, context: RankContext, *memory: Any) -> None:
@@ -174,7 +174,7 @@ class GradientEngine(PartStep):
                 raise TrainingError(describe_unfrozen(name))
 
     def drop_update(self) -> None:
-        """Undo what the batches of the last `compute` have left in the model and the loss, since it is not applied."""
+        """Undo what the batches of the last `compute` have left in the model and the loss, for a skipped update."""
         self.saver.drop_update()
         if self.norms:
             self.norms.discard()
@@ -214,7 +214,7 @@ class GradientEngine(PartStep):
             generator.set_state(state["device"])  # else it is from another kind of device
 
     def complete_own_weights(self) -> None:
-        """After a worker has loaded weights of its own, change them as the load hooks have changed those of rank 0."""
+        """After a worker has loaded weights of its own, repeat in them what load hooks have done on rank 0."""
         self._local_state.write_adopted(self.flat.vector, self.flat.layout)
 
     def _restore_local_state(self, saved: dict[str, Any]) -> None:

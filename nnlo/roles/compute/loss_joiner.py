@@ -36,11 +36,13 @@ class UnjoinableParts(TrainingError):
 
 
 class LossJoiner:
-    """Completes the result of each forward pass. Set-up has tried only a first batch, and later ones may differ.
+    """Computes the loss of a forward pass from the rows of all parts.
+
+    The set-up has tried only a first batch, so the parts of a later batch may still turn out to be unjoinable.
 
     Attributes:
-        parts: What the workers have exchanged for the current batch, or None if that is too large. A step that fp16
-            repeats uses them again.
+        parts: What the workers have exchanged for the current batch, or None if the parts are too large. A step that
+            fp16 repeats uses them again.
         samples: The size of this worker's part of that batch.
         is_alone: Whether this worker has all samples of that batch, so that there is nothing to join.
     """

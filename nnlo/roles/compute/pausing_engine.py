@@ -47,15 +47,16 @@ _MOST_CHANNELS = 4096
 class PausingEngine(GradientEngine):
     """Runs the step in a thread that pauses whenever it needs the other workers. It is the `StepGroup` of `fit`.
 
-    Through such calls, a worker's gradient includes what its samples do to the other workers' losses. So it must count
-    in the mean also if the worker's own loss has no weight. The workers therefore share the weight of a batch by their
-    samples, and each scales its loss to make up for that.
+    At each pause, the workers make a *call* together, such as a gather or a sum of BatchNorm's statistics. Through the
+    calls, a worker's gradient includes what its samples do to the other workers' losses. So the gradient must count in
+    the mean even if the worker's own loss has no weight. The workers therefore divide the weight of a batch in
+    proportion to their samples, and each worker scales its loss by its true weight over its share.
 
     Attributes:
         step_samples: The number of samples in the batch that is being computed; 0 if it does not count.
         follows_later: Whether the worker follows the others' remaining calls when it exchanges the round's statistics,
             by `StepCalls.finish_end`. That saves a collective in a round of one batch.
-        sums_on_device: Set by a worker that times its device, which then waits for the others' devices at each layer.
+        sums_on_device: Whether BatchNorm's sums are made on the devices. A worker that times its device sets this.
     """
 
     is_in_step = True
@@ -115,7 +116,7 @@ class PausingEngine(GradientEngine):
     def may_start_bucket(self) -> bool:
         """In a backward pass, whether a bucket may leave by a collective whose start can block until all start it.
 
-        After the first no, this worker's buckets wait for the end of the step's calls.
+        Once this has returned False, the worker's buckets wait until the step has made its last call.
         """
         if not self._holds_buckets:
             self._holds_buckets = not self.wait_for(self.calls.may_start_bucket, is_device_idle=True)
@@ -151,7 +152,7 @@ class PausingEngine(GradientEngine):
         `is_device_idle` says that the caller has just waited for the device.
         """
         if self._staging and not is_device_idle:
-            self.metric_sums.cpu()  # waits for the kernels that are queued, whose time is its own
+            self.metric_sums.cpu()  # waits for the queued kernels now, so that their time counts as computing
         with self._transport.background.paused(), self._release_model():  # rank 0 may need the model for its other role
             return self._thread.wait_for(partial(self._wait, operation))
 
@@ -199,7 +200,7 @@ class PausingEngine(GradientEngine):
         return self.wait_for(add, is_device_idle=True)
 
     def add_up_gradients(self, layer: int, vector: Tensor) -> Tensor:
-        if read_backward_pass() == self._derivative_pass:  # its gradients have the same scale on all workers
+        if read_backward_pass() == self._derivative_pass:  # a derivative has the same scale on all workers
             return self.add_up(-layer, vector)
         # Each worker's gradient is later multiplied by its share of the samples, and so must be this part of it.
         return self.add_up(-layer, vector * self.step_samples) / (self.step_samples or 1)
@@ -224,7 +225,7 @@ class PausingEngine(GradientEngine):
         return Joined(joining, join_with_gradients(by_tensor, own, self._make_backflow()))
 
     def _follow_gather(self, dummy: Part) -> Joined:
-        """Take part with a batch that does not count. It stays as it is, unless the others have lists of samples."""
+        """Join a gather with a batch that does not count. Its rows stay as they are, unless lists are gathered."""
         parts = self.wait_for(partial(self.calls.follow_gather, dummy), is_device_idle=True)
         joining = parts.joining if parts else Joining()
         own = joining.pack_own(dummy)
@@ -236,7 +237,7 @@ class PausingEngine(GradientEngine):
 
     def _exchange_gradients(self, rows: Tensor, flags: list[bool], is_derivative: bool) -> tuple[Tensor, list[bool]]:
         scale = self.step_samples
-        if is_derivative:  # which has the same scale on all workers
+        if is_derivative:  # a derivative has the same scale on all workers
             self._derivative_pass = read_backward_pass()
             scale = min(scale, 1)
         exchange = partial(self.calls.exchange_gradients, rows.cpu(), flags, scale)
@@ -244,7 +245,10 @@ class PausingEngine(GradientEngine):
         return upload(received, rows.device), flags
 
     def _is_training(self) -> bool:
-        """A step with optimizers of its own trains by any `backward()`, and micro-batches do so within the step."""
+        """Whether the running backward pass trains the model, and is no derivative that a forward pass takes.
+
+        In a step with its own optimizers, any `backward()` trains. With micro-batches, the passes run within the step.
+        """
         if isinstance(self._step, ManualStep) or self._accumulation is not None:
             return True
         return not self._step.step.is_in_forward

@@ -17,7 +17,7 @@ from nnlo.io_errors import raise_if_io_error
 from nnlo.logs import LOG
 from nnlo.runtime.forks import EndForks
 
-#: The number of batches to read ahead; those of a user's own generator are all held in memory.
+#: The number of batches to read ahead; with a user's own generator, all of them are held in memory.
 DEPTH = 4
 
 
@@ -82,7 +82,7 @@ class Prefetcher:
         self._pending.clear()
 
     def put_back(self, batch: Batch) -> None:
-        """Have `batch` be taken once more, in the place of the one that was taken last."""
+        """Make `batch` the next batch, under the number of the batch that was taken last."""
         insort(self.spans, BatchSpan(*self.taken, 1))
         self._pending[self.taken] = PendingBatch([], lambda: batch)
 
@@ -114,7 +114,7 @@ class Prefetcher:
         return None
 
     def locate(self, ahead: int) -> tuple[int, int]:
-        """The epoch and the number of the batch that follows the next `ahead` batches, or else all assigned ones."""
+        """The epoch and the number of the batch that follows the next `ahead` batches, or the next epoch's first."""
         for span in self.spans:
             if ahead < span.count:
                 return span.epoch, span.first + ahead
@@ -123,7 +123,7 @@ class Prefetcher:
         return last_epoch + 1, 0
 
     def known_size(self, epoch: int, index: int) -> int | None:
-        """The samples of a coming batch, if that is known without waiting. A part does not tell."""
+        """The size of a coming batch, if it is known without waiting; a worker's part does not show that size."""
         if not self._skips_bad_batches and (size := self.loader.batch_size(index)) is not None:
             return size
         pending = self._pending.get((epoch, index))
@@ -133,7 +133,7 @@ class Prefetcher:
         return batch.samples if batch and batch.fault is None else None
 
     def _fill(self) -> None:
-        """Start to read the next batches in order, as far as there is room; for the very next, room is made."""
+        """Start to read the next batches in order, as far as there is room. The first batch always gets room."""
         depth = 0
         for span in self.spans:
             epoch = span.epoch
@@ -166,7 +166,7 @@ class Prefetcher:
         return pending is not None
 
     def _assemble(self, epoch: int, index: int, pending: PendingBatch) -> Batch | None:
-        """The batch, or a placeholder for one to skip. Raises DataError or OSError if it cannot be read."""
+        """The batch, or a placeholder if it is skipped. Raises DataError or OSError if it cannot be read."""
         if pending.is_assembled:
             return pending.batch
         try:

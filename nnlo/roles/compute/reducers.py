@@ -129,7 +129,7 @@ class Reducer(PeerTraffic, ABC):
 class LoneMean(Reducer):
     """The mean of a job with one worker: its update as it is, without a collective.
 
-    One pass over the vector finds out whether it is finite, unless `checks` is false, since the caller does so.
+    One pass over the vector finds out whether it is finite, unless `checks` is false: the caller then checks.
     """
 
     def __init__(self, checks: bool) -> None:

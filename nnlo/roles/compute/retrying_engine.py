@@ -37,7 +37,7 @@ from nnlo.training.plan.job_plan import JobPlan
 
 
 async def _do_nothing() -> None:
-    """Stands for a function of the worker's, whose cycle with its engine would hold their memory after the run."""
+    """Replaces a worker's method after the run, since a cycle between worker and engine would hold their memory."""
 
 
 class RetryingEngine(PausingEngine):
@@ -64,8 +64,8 @@ class RetryingEngine(PausingEngine):
         super().connect(workers)
         self._workers = workers
         self.prefetcher.loader.keeps_whole = workers.rank == 0 or self._may_replace_parts
-        # The first worker's draws decide the way in a divided step and in a whole one, so that the ways on which
-        # workers seldom agree are taken as often as in one process.
+        # The whole batch gets the random numbers that the first worker has drawn for its part. So a path through the
+        # model on which workers seldom agree is taken as often as in one process.
         self.saver.saves_all_generators = workers.rank == 0
 
     async def compute(
@@ -83,7 +83,7 @@ class RetryingEngine(PausingEngine):
         return batch
 
     def _stop_compiling(self, error: FullGraphError) -> None:
-        """The workers need not agree on that: if the repetition gives them different calls, the batch is whole."""
+        """Each worker decides alone. If the repeated steps then make different calls, the batch is computed whole."""
         if self._is_eager or isinstance(self._step, ManualStep):  # whose optimizers may have stepped
             raise error
         self._is_eager = True
@@ -98,7 +98,7 @@ class RetryingEngine(PausingEngine):
             return super()._run_with_norms(work)
 
     async def _attempt(self, batch: Batch, before: BatchHook, after: BatchHook, way: AttemptKind) -> None:
-        """The results count only once it is known that all workers have made the same calls."""
+        """Attempt the batch, but keep its results only once all workers are known to have made the same calls."""
         weights: list[Any] = []
         sums = self.metric_sums.clone()
         scaling = map_tensors(self._step.state_dict(), Tensor.clone)
@@ -130,7 +130,7 @@ class RetryingEngine(PausingEngine):
         return batch
 
     async def _share_state(self) -> None:
-        """Give all workers the buffers and the variables of the first."""
+        """Give all workers the buffers and the variables of the first worker."""
         counters = torch.zeros(count_elements(self.flat.layout.counters), dtype=torch.int64, device=self._device)
         self.flat.gather(counters)
         for tensor in filter(Tensor.numel, (self.flat.buffers, counters)):
@@ -167,9 +167,10 @@ class RetryingEngine(PausingEngine):
 
 
 class RetryingManualEngine(RetryingEngine):
-    """The same for a step that calls its optimizers itself. Each worker computes the whole batch, with the same draws.
+    """The `RetryingEngine` for a step that calls its optimizers itself.
 
-    All workers have to call their optimizers, and the gradients that such a step leaves may count in the next one.
+    If the calls differ, every worker computes the whole batch, with the same random numbers. All workers have to call
+    their optimizers, and the gradients that the step leaves may count in the next step.
 
     Attributes:
         end_step: Set by the worker. It runs the step if this worker has no samples, and makes the last call.

@@ -34,7 +34,7 @@ from nnlo.tensors.gather.parts import Part
 from nnlo.tensors.gather.rows import Parts
 from nnlo.tensors.rows import Bytes, as_array
 
-#: The calls besides those of layers: the layer of number i, from 1, makes the call i forwards and -i backwards.
+#: A number names each call. Layer i, from 1, makes call i forwards and -i backwards; the other calls are fractions.
 GATHER = 0.25
 GATHER_BACKWARD = 0.375
 MEAN = 0.5
@@ -47,7 +47,7 @@ _END = 0.125
 #: The columns of a meeting: the call, the weight of the worker's part, its size, and the limit for all parts.
 _CALL, _WEIGHT, _BYTES, _MOST_BYTES = range(4)
 #: The all-reduce of a call begins with five sums: of 1, of its number, of its length, and of their squares.
-#: A sixth counts the workers that ask to start a bucket instead, and a seventh those whose vector is on a device.
+#: A sixth counts the workers that ask to start a bucket instead, and a seventh the workers whose vector is on a device.
 _HEAD_NUMBERS = 7
 _ASKING = 5
 _ON_DEVICE = 6
@@ -67,7 +67,7 @@ class NextAction(IntEnum):
     SUM = 1  # they add up divisors on their devices or, if some only follow, compare again
     TRY = 2  # they try a new form of the loss, and compare again
     WHOLE = 3  # the first of them computes this batch whole
-    GIVE_UP = 4  # and from now on, one worker computes each batch whole
+    GIVE_UP = 4  # one worker computes this batch and all later batches whole
 
 
 class _CallSum(NamedTuple):
@@ -87,7 +87,7 @@ class StepCalls:
     Attributes:
         has_followers: Whether some worker has only followed the last call.
         next_action: The outcome of the last `compare`, also on the workers that have only followed it.
-        has_given_up: Whether that has ever been `NextAction.GIVE_UP`.
+        has_given_up: Whether `next_action` has ever been `NextAction.GIVE_UP`.
     """
 
     def __init__(self, workers: CollectiveTransport, most_bytes: int = MOST_GATHERED_BYTES) -> None:
@@ -138,8 +138,8 @@ class StepCalls:
     async def follow_gather(self, dummy: Part) -> Parts | None:
         """Take part in the gather that the other workers call next, with a batch that does not count.
 
-        Returns the others' parts if they have lists of samples, since the backward pass has to follow that of their
-        tensors.
+        Returns the others' parts if they have lists of samples, since this worker's backward pass then has to
+        make the calls for their tensors. Otherwise returns None.
         """
         if await self._meet(_FOLLOW) != GATHER or self._is_too_large:
             await self._join_call()
@@ -226,7 +226,7 @@ class StepCalls:
         return made.pop() if made else _FOLLOW
 
     def _read_weights(self) -> list[float]:
-        """The weight of each worker in the last call; 0 for those that have only followed it."""
+        """The weight of each worker in the last call; 0 for a worker that has only followed the call."""
         weights: list[float] = (self._meeting.heads[:, _WEIGHT] * self._are_callers).tolist()
         return weights
 
@@ -272,22 +272,25 @@ class NormCalls(StepCalls):
         self.last_call = _FOLLOW
 
     async def end(self, vector: Tensor | None = None) -> None:
-        """End a step in which all workers with samples have to make the same calls. Those that follow get `vector`."""
+        """End a step in which all workers with samples have to make the same calls. Followers get `vector`."""
         await self._call(_END, vector)
 
     async def may_start_bucket(self) -> bool:
-        """A worker may be the only one to have skipped a layer, so it asks. Those that make a call then repeat it."""
+        """Ask whether all workers are about to start a bucket, since this worker alone may have skipped a layer.
+
+        A worker that is making a call instead repeats its call afterwards.
+        """
         message = self._make_message()
         message[_ASKING] = 1
         await self._sum(message)
         return bool(message[_ASKING] == self._workers.size)
 
     def _make_message(self) -> NDArray[np.float64]:
-        """NumPy fills and reads so few numbers in a fraction of torch's time, which counts at every layer."""
+        """Return an empty message. NumPy handles so few numbers much faster than torch, and each layer needs one."""
         return np.zeros(_HEAD_NUMBERS + self._room)
 
     async def add_up(self, call: float, vector: Tensor, stream: Any = None) -> Tensor:
-        """For a `vector` on a device, `stream` is the one that computes it, and that goes on with the sum."""
+        """Return the sum of the workers' vectors. On a device, `stream` computes `vector` and uses the sum."""
         total = (await self._call(call, vector, stream)).total
         assert total is not None
         return total

@@ -35,8 +35,8 @@ class StepThread:
     """A thread that takes turns with the role: exactly one of them runs at any time, so results are reproducible.
 
     Args:
-        is_serial: Whether torch computes on one core in it, so that sums are rounded alike on ranks with more or fewer.
-        device: The current device in it; each thread has its own.
+        is_serial: Whether torch uses one core in the thread, so that ranks with unequal cores round their sums alike.
+        device: The thread's current device, which torch keeps for each thread.
     """
 
     def __init__(self, is_serial: bool = False, device: torch.device | str = "cpu") -> None:
@@ -51,7 +51,7 @@ class StepThread:
         weakref.finalize(self, self._to_thread.put, None)
 
     async def run(self, work: Callable[[], T]) -> T:
-        """Run `work` in the thread, and await what it passes to `wait_for`; raises what either of them raises."""
+        """Run `work` in the thread, and await what it passes to `wait_for`; raises the errors of both."""
         self._to_thread.put(for_other_thread(work))
         while not isinstance(message := self._to_role.get(), _Outcome):
             try:
@@ -84,4 +84,4 @@ def _serve(to_thread: SimpleQueue[Any], to_role: SimpleQueue[Any], threads: int,
                 to_role.put(_Outcome(work()))
         except BaseException as error:
             to_role.put(_Outcome(error=error))
-        del work  # it refers to the owner, whose end is that of this thread
+        del work  # it refers to the `StepThread`, and this thread ends only once that object is freed

@@ -145,7 +145,9 @@ class UpdateFilter:
     def record_non_finite_sum(self, samples: Mapping[int, int], counts: bool, is_one_batch: bool = False) -> None:
         """Record that the sum of several finite updates is not finite, and was dropped.
 
-        `samples` are by worker. The sum `counts` as a non-finite update if no other of its round has.
+        Args:
+            samples: The samples of each update, by worker.
+            counts: Whether the sum counts as a non-finite update, since no other update of its round has.
         """
         for peer, count in samples.items():
             self.recorder.record_refused(peer, count, counts=peer == min(samples) or not is_one_batch)

@@ -72,9 +72,16 @@ class FailureDetector:
         return Stalled(add_stall_advice(text))
 
     def record_lost(self, workers: Sequence[int], lost: PeerLost, remaining: int, samples_done: int) -> str | None:
-        """Record a lost worker, or all `workers` of a lost aggregator, after which so many are `remaining`.
+        """Record that workers are lost.
 
-        Returns the reason why the job has to stop; None if it goes on.
+        Args:
+            workers: The lost worker, or all workers of a lost aggregator.
+            lost: The error that names the lost rank.
+            remaining: The number of workers that are left.
+            samples_done: How far the run has come.
+
+        Returns:
+            The reason why the job has to stop; None if it goes on.
         """
         hosts = self.history["hosts"]
         rank_in_job = self.transport.rank_in_job

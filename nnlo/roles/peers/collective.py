@@ -2,19 +2,20 @@
 
 `CollectiveWorker.train_step` shows a whole step. The workers are a `BatchGroup`, which averages their updates and
 buffers. `reducer_choice.py` chooses how the updates travel. On a device, the host queues the steps of a `window`
-without waiting for any (`late_reading.py`).
+without waiting for their results (`late_reading.py`).
 
 `nnlo.gather` adds two collectives to a step of `fit`: one for the rows, and one in the backward pass, in which each
-worker gets only the gradients of its own rows. With one gather and a short gradient, that makes three. More come with:
+worker gets only the gradients of its own rows. A step with one gather and a short gradient so has three collectives.
+These cases add more:
 
-- rows of more than 64 KiB for all workers together, between hosts: one more in each direction;
-- on GPUs, with buckets, or with gaps in the labels: one to compare the terms of the loss (`division_guard.py`);
-- a loss whose divisor depends on the labels: one for that divisor;
-- a loss scale, as for float16: one, by which the workers decide together whether to repeat the step;
-- GPUs, or several hosts with a model that has buffers or without buckets: one, by which the workers learn that all
-  have ended their step;
-- synchronised BatchNorm: that last one, and one before each collective of the gather, and with `torch.distributed` one
-  before each bucket that leaves during the backward pass.
+- Between hosts, rows of more than 64 KiB for all workers together take a second collective in each direction.
+- On GPUs, with buckets, or with gaps in the labels, a collective compares the terms of the loss (`division_guard.py`).
+- If the divisor of the loss depends on the labels, a collective sums the divisors.
+- With a loss scale, as for float16, a collective decides whether all workers repeat the step.
+- A closing collective tells the workers that all have ended their step. GPUs need it, and so do several hosts if the
+  model has buffers or the gradient has no buckets.
+- Synchronised BatchNorm needs the closing collective too. It also adds a collective before each collective of the
+  gather, and with `torch.distributed` before each bucket that leaves during the backward pass.
 """
 
 from __future__ import annotations
@@ -62,15 +63,15 @@ from nnlo.tensors.ops import flag_finite
 
 
 class CollectiveWorker(PeerWorker):
-    """A peer whose weights are the same as all others', before a round and after it."""
+    """A worker that has the same weights as all other workers, before and after each round."""
 
     #: The weight of this round's batches, as the engine has told it.
     _weight = 0.0
-    #: Exists if the host reads late: it has the results of the window's steps, which all count as applied until then.
+    #: The results of the window's steps, on the device; None unless the host reads them only when the window ends.
     _results: ResultTable | None = None
     #: With `_results`, whether the last step is finite, on the device.
     _is_finite: Tensor | None = None
-    #: With `_results`, how long an optimizer that cannot skip on the device has waited for it in this window.
+    #: With `_results`, how long this window has waited for the device, if the optimizer cannot skip a step there.
     _waited_seconds = 0.0
 
     def _begin_group(self) -> None:
@@ -154,7 +155,7 @@ class CollectiveWorker(PeerWorker):
                 self._prepare_next_batch()
                 stats = await self._reducer.finish_stats_exchange(self._workers, self._stats_gather, exchange)
                 if not engine.take_back_if_unusual(worker.loss_digest for worker in stats):
-                    gradient = await self._reduce(stats)  # the mean of all workers; None if the host knows of none
+                    gradient = await self._reduce(stats)  # the mean; None without samples, or after inf or nan
                     break
 
         # 3. Give the optimizer the settings that the scheduler has made since the last step.
@@ -195,7 +196,10 @@ class CollectiveWorker(PeerWorker):
         return result
 
     async def _undo_exchange(self) -> None:
-        """End what a step that was given up has begun. If any worker's buckets have left, all sum theirs in vain."""
+        """End the exchange of an attempt that was given up.
+
+        If any worker has started to send buckets, all workers complete those sums, and discard the result.
+        """
         reducer = self._reducer
         senders = torch.tensor([reducer.has_early_sums], dtype=torch.float64, device="cpu")
         await wait_for(self._workers, self._workers.all_reduce(senders))
@@ -327,7 +331,7 @@ class CollectiveWorker(PeerWorker):
         self.progress.version += 1
 
     async def _read_results(self) -> None:
-        """With one wait for the device and one exchange, learn the sums of the window's steps, and which it skipped."""
+        """With one wait for the device and one exchange, learn the window's sums, and which steps were skipped."""
         steps = [each for each in self._window if any(worker.samples for worker in each.stats)] if self._results else []
         if not (self._results and steps):
             return

@@ -71,7 +71,10 @@ class InStepMean(PeerTraffic):
     async def average(self, request: MeanRequest, gradient: Tensor, weight: Any) -> float | None:
         """Replace `gradient` by its mean; returns the mean loss, or None if no worker has a `weight` above 0.
 
-        `weight` is the number of samples behind this worker's gradient and the `request`'s loss.
+        Args:
+            request: The optimizer that the mean is for, and this worker's loss.
+            gradient: This worker's gradient.
+            weight: The samples behind the gradient and the loss.
         """
         loss = request.loss
         occasion = _EXPLICIT if request.is_explicit else _STEP if loss is None else _CLOSURE

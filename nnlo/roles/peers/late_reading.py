@@ -22,13 +22,13 @@ from nnlo.training.plan.job_plan import JobPlan
 
 
 def can_read_late(job: JobPlan, context: RankContext, transport: Transport, is_cut: bool) -> bool:
-    """Whether the host needs nothing of a step's result for the next, as the device takes or skips it whole.
+    """Whether the host can queue the next step without the last step's result, since the device applies or skips it.
 
     `is_cut` says whether the workers share each batch.
     """
     if not (has_windows(job, transport) and steps_by_optimizer(job, context.plan)):
         return False
-    is_one_batch = job.topology.workers == 1 or is_cut  # else only the bad update is left out
+    is_one_batch = job.topology.workers == 1 or is_cut  # else the other workers' updates still count
     needs_host = job.has_teams or job.config.ranks.has_automatic_shares or context.layout.mutated
     return is_one_batch and not needs_host
 
@@ -49,7 +49,7 @@ async def complete_rounds(
         timer.stop()
     rows, seconds = engine.wait_for_device(results.take)
     seconds += waited_seconds
-    if timer:  # which knows when the device has only waited for the others
+    if timer:  # it leaves out the time in which the device has only waited for other workers
         seconds = max(0.0, timer.read_seconds() - sum(each.stats[workers.rank].busy for each in steps))
     table = torch.cat([rows.new_full((len(rows), 1), seconds / len(rows)), rows], 1)[None]
     if workers.size > 1:

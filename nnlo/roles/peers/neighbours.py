@@ -27,7 +27,10 @@ from nnlo.topology.mixing import Mixing
 class NeighbourChannels:
     """Channels for messages of one size, each opened when its peer first becomes a neighbour.
 
-    `transport` has all nodes, and `lost` the peers that are known to be lost; others may add to that set.
+    Args:
+        transport: A group with all nodes.
+        nbytes: The size of a message's content.
+        lost: The peers that are known to be lost; others may add to it.
 
     Attributes:
         outgoing: The content to send, uint8 of shape (nbytes,); to be written only while nothing is `unsent`.

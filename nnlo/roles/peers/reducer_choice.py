@@ -44,7 +44,7 @@ from nnlo.roles.peers.state import LocalModel
 from nnlo.roles.plan import StepKind
 from nnlo.training.plan.job_plan import JobPlan
 
-#: The default size of a bucket on a device, where each has a larger fixed cost; it is that of torch's DDP.
+#: The default size of a bucket on a device, where a bucket has a larger fixed cost. torch's DDP has the same.
 DEVICE_BUCKET_BYTES = 25 << 20
 #: The statistics are doubles, so for more numbers a collective of the buffers' own type is cheaper.
 _MOST_BUFFERS_IN_STATS = 1 << 16
@@ -117,10 +117,10 @@ class ReducerChoice:
 
     @property
     def _may_end_calls(self) -> bool:
-        """Whether the step makes any number of calls, and the statistics can tell the others that these are over.
+        """Whether the round's statistics can also tell the others that this worker's step has made its last call.
 
-        The worker may then have to follow calls after it has submitted its update. So that must neither block, as on
-        a device, nor start a collective in the group of the calls.
+        The worker may then have to follow their calls after it has submitted its update. So submitting must neither
+        block, as on a device, nor start a collective in the group of the calls.
         """
         if not self._pausing or self._plan.syncs_norms or self._link:
             return False
@@ -172,7 +172,7 @@ class ReducerChoice:
             if codec.is_cast and not feedback and self._has_several_buckets:
                 if self._link:
                     return BucketedCast(link, codec, self.bucket_bytes, buffer_sum)
-                # Plain memory: that of the transport takes a segment, or whole huge pages, for each bucket.
+                # Plain memory, since the transport's memory takes a segment, or whole huge pages, for each bucket.
                 link = DirectLink(self._bucket_group, self._model.staging, self._bucket_group)
                 means = EarlyMeans(link, self._workers.duplicates[1])
                 return BucketedCast(link, codec, self.bucket_bytes, None, means)

@@ -71,7 +71,7 @@ class StatsReporter:
         await wait_for(self._transport, send)
 
     async def receive_decision(self, wait: IdleWait, optimizer_state: OptimizerStateSender) -> Decision | None:
-        """Wait for rank 0's decision; None if it needs a full report for that. Send the optimizer's state if asked."""
+        """Wait for rank 0's decision; None if rank 0 first needs a full report. Send the optimizer's state if asked."""
         await wait(self._transport, [self._channel])
         while (reply := self._channel.recv_header()).kind is Kind.REQUEST:
             self._channel.post_recv()

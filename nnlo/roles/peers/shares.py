@@ -57,13 +57,18 @@ class _Part(NamedTuple):
 
 
 class SharePolicy:
-    """Decides the shares. A caller may take any number of rounds to put new shares into effect.
+    """Decides which share of each batch a worker gets, from the times that the workers have needed.
 
-    It begins with `shares`, which follow the speeds if it `is_automatic`.
+    Batches that were read ahead keep their old shares, so a decision takes effect some rounds later. Until then,
+    `observe` ignores the rounds.
+
+    Args:
+        shares: The first shares: a number for each worker, to which its part of a batch is proportional.
+        is_automatic: Whether the shares follow the workers' speeds. If not, they never change.
 
     Attributes:
-        shares: The latest decision.
-        in_effect: The shares by which the last round was cut.
+        shares: The shares that were decided last.
+        in_effect: The shares by which the batch of the last round was cut.
     """
 
     def __init__(self, shares: Sequence[int], is_automatic: bool) -> None:
@@ -74,10 +79,10 @@ class SharePolicy:
         """Go on with these shares, as for another group of workers, and forget all times."""
         self.shares = self.in_effect = tuple(shares)
         self._batch_size = 0
-        self._rounds: list[Sequence[RoundStats]] = []  # of the next measurement
+        self._rounds: list[Sequence[RoundStats]] = []  # the rounds that the next measurement will join
         self._seconds = 0.0
         self._before_change: list[_Part] = []
-        self._floors: dict[int, _Part] = {}
+        self._floors: dict[int, _Part] = {}  # by worker, a part below which the worker has not become faster
         self._speeds = SpeedMonitor()
 
     def keep_workers(self, workers: Sequence[int]) -> None:
@@ -93,7 +98,7 @@ class SharePolicy:
             return False
         samples = [worker.samples for worker in stats]
         if self.in_effect != self.shares and _distance(samples, self.in_effect) < _distance(samples, self.shares):
-            return False
+            return False  # this round was still cut by the old shares
         self.in_effect = self.shares
         self._batch_size = max(self._batch_size, sum(samples) // stats[0].batches, len(stats))
         self._rounds.append(stats)
@@ -114,6 +119,7 @@ class SharePolicy:
         return self.shares != self.in_effect
 
     def _decide(self, parts: list[_Part]) -> None:
+        """Change `shares` if other shares shorten a step enough, or if a worker has less than its floor."""
         self._update_floors(parts)
         is_starved = any(parts[worker].samples < floor.samples for worker, floor in self._floors.items())
         if not (is_starved or self._speeds.are_unequal):
@@ -131,7 +137,7 @@ class SharePolicy:
         self._speeds = SpeedMonitor()
 
     def _update_floors(self, parts: list[_Part]) -> None:
-        """Note the workers whose time has not fallen with their share, and forget those whose speed has changed."""
+        """Set a floor for each worker whose time has not fallen with its share; drop it once its speed changes."""
         for worker, before in enumerate(self._before_change):
             expected = 1 - parts[worker].samples / before.samples
             saved = 1 - parts[worker].seconds / before.seconds

@@ -1,4 +1,4 @@
-"""Gives the workers new settings for each step, such as those of a scheduler, without a wait for any step's result.
+"""Gives the workers new settings for each step, such as a scheduler's rate, without a wait for any step's result.
 
 There is one scheduler, on rank 0, where callbacks and checkpoints find it. After each round, the first worker has it
 take a step, and all workers need the outcome only for their next optimizer step. If the first worker lives in rank 0's
@@ -25,7 +25,11 @@ def steps_by_optimizer(job: JobPlan, plan: ExchangePlan) -> bool:
 
 
 class StepSettings:
-    """A worker's end. All workers make the same calls. Settings `are_due` from a `request` until its `receive`."""
+    """Fetches the optimizer's settings for the next step from rank 0. All workers make the same calls.
+
+    Attributes:
+        are_due: Whether a `request` has not been followed by `receive` yet.
+    """
 
     def __init__(self, transport: Transport, context: RankContext, receiver: ControlReceiver) -> None:
         self._transport = transport
@@ -39,7 +43,12 @@ class StepSettings:
         return self._transport.channel(self._transport.peers[tags.MASTER], tags.STEP_SETTINGS, HEADER_BYTES)
 
     def request(self, workers: CollectiveTransport, has_stepped: bool, lr_samples: int) -> None:
-        """After a round, ask for the settings of the next; the last two arguments are those of `run_ahead`."""
+        """After a round, ask for the settings of the next round, without waiting for them.
+
+        Args:
+            has_stepped: Whether the round counts as a step for the scheduler.
+            lr_samples: The position of the learning-rate schedule, in samples.
+        """
         self.are_due = True
         if workers.rank:
             return

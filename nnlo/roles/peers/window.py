@@ -65,7 +65,8 @@ class WindowPacer:
     """On the first worker, tells when a window has become long enough.
 
     The host's clock cannot tell that alone, since the host runs ahead of its device. So the time that the last window
-    has really taken limits the rounds of the next. The first window has one round, and the limit at most doubles.
+    has really taken limits the rounds of the next window. The first window has one round, and the limit at most
+    doubles from one window to the next.
     """
 
     def __init__(self, job: JobPlan, transport: Transport) -> None:

@@ -3,7 +3,7 @@
 All workers take part in every round, even without a batch. They exchange statistics of what each has done, so they
 agree on the sync points at which rank 0 validates, saves checkpoints and decides whether to go on. The first worker
 reports to rank 0, once for a `window` of rounds. If a worker is lost, the others continue from the last round that any
-of them has completed. Nodes of a graph do these things without waiting for each other; see `node_mail`.
+of them has completed. In gossip, the nodes do all this without waiting for each other; see `node_mail`.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class PeerWorker(ABC):
         self._is_on_device = not self.model.x.is_cpu
         sync_points = schedule_sync_points(job, self._epoch_samples)
         self.progress = RoundState(sync_points)
-        self._cut = None if job.has_teams else context.train_data.cut  # a team's cut is its engine's affair
+        self._cut = None if job.has_teams else context.train_data.cut  # in a team, the engine cuts the batches
         self._lone_norms = list_norms(context.module, includes_plain=False) if job.whole_reason else []
         ranks = job.config.ranks
         self.share_policy = SharePolicy(ranks.first_shares(workers.size), ranks.has_automatic_shares)
@@ -169,7 +169,7 @@ class PeerWorker(ABC):
         model.staging.upload(model.arena.body, arena.body)
         if message[-1]:
             self._adopt_control(await self._control_receiver.broadcast(self._workers, self._control))
-        if average is not None:  # only now, as it may lie where that byte has been
+        if average is not None:  # only now, since the average may use the memory of the message's last byte
             model.begin_average(average)
         if self._context.torch_group:  # a step that blocks in torch.distributed would keep the broadcast from leaving
             await barrier(self._workers)
@@ -345,7 +345,7 @@ class PeerWorker(ABC):
         return is_failing or progress.sync_points.is_due(progress.samples_done, progress.batches_done, self._finished)
 
     async def _report_round(self) -> bool:
-        """Add the round to the window, and report that to rank 0 if it ends here; returns whether to go on."""
+        """Add the round to the window, and report the window if it ends here; returns whether to go on."""
         stats = self.progress.stats
         self._window.append(Round(stats, self.progress.flags))
         has_reason = any(worker.report_reason for worker in stats)
@@ -360,7 +360,7 @@ class PeerWorker(ABC):
         return True
 
     async def _read_results(self) -> None:  # noqa: B027
-        """Complete the rounds of the window by what only the devices know."""
+        """Add the results that only the devices know to the rounds of the window."""
 
     def _take_window(self) -> list[Round]:
         window, self._window = self._window, []
@@ -420,7 +420,7 @@ class PeerWorker(ABC):
         return decision.keep_training and not finished
 
     async def _update_resting_models(self) -> None:
-        """Give the workers that do not run the model what no round carries of it, such as its extra state."""
+        """Give resting workers the state of the model that no round carries, such as its extra state."""
         samples = [worker.samples for worker in self.progress.stats]
         root = samples.index(max(samples))
         local_state = self._context.local_state
@@ -574,7 +574,7 @@ class PeerWorker(ABC):
 
     @abstractmethod
     def _submit_update(self, result: ComputeResult) -> bool:
-        """Have the algorithm make the update, for the reducer; returns whether there is one and it is finite."""
+        """Have the algorithm make the update, for the reducer; returns whether a finite update exists."""
 
     @abstractmethod
     def _apply(self, stats: list[RoundStats], merged: Tensor | None, bad_updates: int) -> None:

@@ -32,7 +32,10 @@ _REPLY_STREAM = 1  # sets the random streams of replies apart from those of upda
 class DeltaEncoder:
     """Tracks the weights that each worker holds, and sends it compressed differences.
 
-    `allocate` gives memory to send from, `wire` must have a codec for replies, and `device` has the centre weights.
+    Args:
+        allocate: Allocates memory to send from.
+        wire: The format of replies, which must have a codec.
+        device: Where the centre weights are.
     """
 
     def __init__(

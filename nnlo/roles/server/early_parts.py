@@ -68,7 +68,12 @@ def _may_send_early(job: JobPlan, context: RankContext) -> bool:
 class EarlyParts:
     """Gives each part of a gradient to the channel, once it and all behind it are complete and on the host.
 
-    The channel must be one that `sends_ahead`. On a device with streams, `download` copies the parts to `message`.
+    Args:
+        gradients: Collects the gradient.
+        message: The update on the host.
+        channel: The worker's channel, which `sends_ahead`.
+        background: Keeps the parts moving during the backward pass.
+        download: On a device with streams, copies the parts to `message`.
     """
 
     def __init__(

@@ -15,9 +15,12 @@ from nnlo.topology import Role, Topology
 
 
 class WorkerLink:
-    """The channel to one worker. It holds one message at a time; the next can arrive once that is released.
+    """The channel to one worker. It holds one message at a time; the next can arrive after its release.
 
-    `workers` are the peer ids behind it. `slot` is the shared memory of their updates, if messages do not bring them.
+    Args:
+        wire: The layout of its messages.
+        workers: The peer ids of the workers behind it.
+        slot: The shared memory where the worker's updates lie, if messages do not bring them.
     """
 
     def __init__(self, channel: Channel, wire: WireFormat, workers: Sequence[int], slot: Tensor | None = None) -> None:

@@ -131,7 +131,10 @@ class ParameterStore(ABC):
 class SharedParameterStore(ParameterStore):
     """A worker's access to centre weights in shared memory. Steps need the lock.
 
-    `vectors` has, by peer id, where the update of each worker lies that this one may have to apply.
+    Args:
+        arena: The shared weights and buffers.
+        init: What the algorithm builds its master's state from.
+        vectors: Where the update of each worker lies that this worker may have to apply, by peer id.
     """
 
     def __init__(
@@ -239,7 +242,12 @@ class MasterStore(ParameterStore):
     def apply(self, updates: Sequence[ReceivedUpdate], workers: int, replies: int) -> SendBuffer | None:
         """Take a `step`, and prepare its reply. Call `finish_step` before the centre weights are read.
 
-        Returns the reply for `send_buffer`, reserved for so many `replies`; None if that is the centre weights.
+        Args:
+            workers: The number of workers in the job.
+            replies: The number of workers that get the reply.
+
+        Returns:
+            The reply, for `send_buffer`; None if the reply is the centre weights.
         """
         before = None
         if self._plan.replies_before_step:

@@ -52,7 +52,7 @@ class Outcome(NamedTuple):
     changes: Mapping[str, tuple[Tensor, Tensor]]  # each changing buffer before and after the pass
     epsilon: float  # the precision of the narrowest type that the pass has computed in
     draws: object  # equal for passes that have drawn the same random numbers; None if that is unknown
-    variables: Mapping[str, Tensor] = {}  # those that a later loss depends on, after the pass
+    variables: Mapping[str, Tensor] = {}  # after the pass, the variables that a later loss depends on
     numbers: Mapping[str, float] = {}  # the further numbers of the step
     terms: TermFacts | None = None  # what the form of the loss has shown, if it was read
 
@@ -74,7 +74,7 @@ class Compared(NamedTuple):
 
 
 class _Gap(NamedTuple):
-    """The parts' values less those of the whole batch, and the length that rounding explains."""
+    """The parts' values minus the whole batch's values, and the length that rounding explains."""
 
     values: Tensor
     bound: float
@@ -191,7 +191,7 @@ class Deviations:
             self._note(Compared(Quantity.BUFFER, name), expected, deviation, bound)
 
     def _compare_variables(self) -> None:
-        """Workers do not average these, so each part has to leave the values of the whole batch."""
+        """Workers do not average variables, so each part has to leave the values of the whole batch."""
         for name, expected in self.whole.variables.items():
             of_parts = [part.variables.get(name) for part in self._parts]
             if gaps := [one - expected for one in of_parts if one is not None and one.shape == expected.shape]:

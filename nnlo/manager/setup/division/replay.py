@@ -68,8 +68,8 @@ class Recording:
         sums: The vectors of each BatchNorm layer by its number, which is negative for the backward pass.
         gathers: The tensors of each gather, and the number of its other values.
         has_inner_derivative: Whether the step itself has differentiated through a gather, which no replay can follow.
-        outlines: Those of the last gather.
-        items: The tensors that these describe, also the scalars in lists.
+        outlines: The outlines of the last gather.
+        items: The tensors that the outlines describe, also the scalars in lists.
         joining: How the last gather is packed, once `join_lists` has been called.
         calls: The number of gathers that the latest part has begun.
     """

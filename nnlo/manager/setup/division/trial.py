@@ -50,7 +50,7 @@ READS_MORE = "it reads more than the outputs and labels"
 
 
 class Relation(StrEnum):
-    """How the parts relate to their batch. Of several workers' findings, the one that is listed first counts."""
+    """How the parts relate to their batch. Of several workers' findings, the first in this list counts."""
 
     FAILURE = auto()  # the step or the `collate_fn` fails on a part
     PADDING = auto()  # the step fails on a part only if the batch is collated whole
@@ -79,7 +79,7 @@ class PartsVerdict(NamedTuple):
         variables: The names and the traits of the variables that the step has changed, if its terms are to count apart.
         draws_globally: Likewise, whether it has drawn from the global generator of NumPy or Python.
         obstacle: Why the loss cannot be computed from the joined outputs and labels of the parts, if it was to be.
-        has_joined: Whether these have reached the loss, so that the lack of an obstacle means something.
+        has_joined: Whether the joined rows have reached the loss. Only then does an empty `obstacle` mean anything.
         has_failed: Whether the trial cannot tell because it has ended with an error.
         lacks_memory: Whether that was for lack of memory, with any number of samples.
     """
@@ -292,7 +292,7 @@ def _compare(passes: Passes, whole: WholePass, parts: list[Batch]) -> Deviations
         if lacks_memory(error):
             raise
         recording = whole.recording
-        if passes.rule.gathers and recording.calls == len(recording.gathers):  # the last gather is that for the loss
+        if passes.rule.gathers and recording.calls == len(recording.gathers):  # the loss makes the last gather
             if isinstance(error, ListsError) and _join_lists(passes, whole, parts):
                 return _compare(passes, whole, parts)
             _raise_if_obstacle(error, whole)

@@ -245,7 +245,7 @@ class _Sorting:
         return True
 
     def _list_candidates(self) -> tuple[list[Variable], list[Variable]]:
-        """Return the variables to experiment with: those with computed values, and the others, which can be reset."""
+        """Return two lists to experiment with: variables with computed values, and other variables to reset."""
         found = self._find().values()
         computed = {one.name for one in found if _has_values(one)} - self._clocks
         valued = [one for one in found if one.name in computed and one.has(Trait.MOVING | Trait.SAMPLED)]

@@ -22,9 +22,9 @@ from nnlo.torch_compat import (
 
 #: A float, or the divisor of a cross entropy: a tensor, if it lies on a device.
 Number: TypeAlias = Any
-#: The factor of a term that nothing multiplies, which is told from a factor that happens to be 1.
+#: The factor of a term that nothing multiplies. Its identity tells it from a factor that happens to be 1.
 ONE = 1.0
-#: A signature tells so many terms of one kind from fewer.
+#: A signature counts the terms of one kind only up to this number.
 _MOST_ALIKE = 4
 
 
@@ -32,11 +32,11 @@ class PathToLoss(NamedTuple):
     """What happens to a term on its way into the loss.
 
     Attributes:
-        divisor: The product of the constants that it is divided by.
-        factor: The product of those that it is multiplied by.
-        first_divisor: The first of these divisors, which is a bare sum's own; None without one.
-        tensor: That divisor if it is a tensor, as `mask.sum()` is and `len(x)` is not.
-        averagings: How many of these constants average over the samples, as in `sum(losses) / len(x)`.
+        divisor: The product of the constants that the term is divided by.
+        factor: The product of the constants that the term is multiplied by.
+        first_divisor: The first constant that divides it, which turns a bare sum into a mean; None if there is none.
+        tensor: The first divisor if it is a tensor, as `mask.sum()` is and `len(x)` is not.
+        averagings: How many of the constants average over the samples, as in `sum(losses) / len(x)`.
         is_listed: Whether it has been stacked, or added to a constant as by Python's `sum`.
         constants: The last few factors, one by one.
     """
@@ -62,9 +62,9 @@ class Term:
         is_count: False if it may hide a further mean, so that a divisor which is equal in all parts counts nothing.
         count: For a sum that the user's code divides, that divisor alone; else None.
         inner_count: For a sum whose elements the user's code divides, that divisor; else None.
-        is_tensor: Whether the one of these two that it has is a tensor.
-        is_checkpointed: Whether its `divisor` lacks that of its cross entropy, which lies within a checkpoint.
-        masks: The constants by which its elements are multiplied; None for one within a checkpoint.
+        is_tensor: Whether the `count` or the `inner_count` is a tensor in the user's code.
+        is_checkpointed: Whether its `divisor` lacks the cross entropy's divisor, which lies within a checkpoint.
+        masks: The constants by which its elements are multiplied; None for a constant within a checkpoint.
         ends: The nodes at which the walk below it has ended.
         dividers: The nodes within it whose backward pass gives NaN if it has no rows.
         columns: The divisors of its columns, if each has its own, as in `x.sum(0) / mask.sum(0)`.
@@ -105,7 +105,7 @@ class Term:
 
     @property
     def own_divisor(self) -> float:
-        """Its divisor without those of its path."""
+        """The term's divisor, without the constants that divide it on its path."""
         return float(self.divisor or 0.0) / (self.path.divisor or math.inf)
 
     @property
@@ -139,8 +139,8 @@ class Form:
         terms: The terms, without their siblings.
         weighers: Each node that applies learned weights to terms, with the number of that operand.
         has_factors: Whether any term is multiplied by a number.
-        hides_divisor: Whether a checkpoint holds a divisor, other than that of a cross entropy.
-        hides_factor: Whether one holds a factor, so that the terms cannot get their shares without running it.
+        hides_divisor: Whether a checkpoint holds a divisor that does not belong to a cross entropy.
+        hides_factor: Whether a checkpoint holds a factor, so that the shares cannot be found without running it.
         hooks: The hooks that `weigh_terms` has added to the graph.
     """
 
@@ -170,7 +170,7 @@ class Form:
 
     @property
     def checkpointed(self) -> list[Term]:
-        """The terms that lack their divisor, since it is that of a cross entropy within a checkpoint."""
+        """The terms that lack their divisor, since it belongs to a cross entropy within a checkpoint."""
         return [term for term in self.pieces if term.is_checkpointed and term.divisor is not None]
 
     def run_checkpoint(self, times: int) -> None:

@@ -1,8 +1,8 @@
 """Finds a nonlinear operation on a reduction over samples, such as the root in RMSE or the quotient in Dice.
 
-The parts of a batch cannot give the gradient of such a loss, unless its factor is 0. Its graph may look
-like that of a term of the parameters alone, though. Such a term has the same value in all parts, so each part tells the
-others a witness: a number that depends on what the operation was given.
+The parts of a batch cannot give the gradient of such a loss, unless its factor is 0. But a harmless term that depends
+only on the parameters may have the same graph. Only the harmless term has the same value in all parts. So each part
+tells the others a *witness*: a number that depends on what the operation was given.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Tells whether all terms of a loss count by samples, so that the parts of a batch need not have the same terms.
 
-A mean over some samples does so if it is multiplied by their share, as for the chunks of a batch or for several heads.
+A *piece* is a mean over some samples that is multiplied by their share, as for the chunks of a batch or for several
+heads. A piece counts by samples too.
 """
 
 from __future__ import annotations

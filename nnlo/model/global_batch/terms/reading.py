@@ -217,7 +217,7 @@ class _FormReader:
         return divisor, factor
 
     def _descend_all(self, operands: list[tuple[Any, int]], term: Term, depth: int) -> tuple[Number | None, float]:
-        """As `_descend`, for all operands of a node. If they have different divisors, none is that of the term."""
+        """As `_descend`, for all operands of a node. If they have different divisors, the term takes none of them."""
         for operand, _ in operands:
             if operand not in self._descents:
                 self._descents[operand] = self._descend(operand, term, depth)

@@ -28,7 +28,7 @@ from nnlo.tensors.rows import Bytes
 _TOLERANCE = 1e-6
 _WITNESS_TOLERANCE = 1e-4
 _NUMBERS = 7
-#: The digest of a part that suits any others, since it adds nothing; and that of one which suits none.
+#: A part that adds nothing has `ANY_DIGEST`, which suits all digests. `UNUSUAL_DIGEST` always forces a comparison.
 ANY_DIGEST = -1.0
 UNUSUAL_DIGEST = -2.0
 
@@ -48,10 +48,10 @@ class LossSummary(NamedTuple):
         needs_samples: Whether it has a term without a divisor that is more than a penalty on parameters may be.
         is_finite: False if the host can see that the loss is not finite, as with a mean over no rows.
         follows_samples: Whether all its terms would be right if the parts counted by their samples.
-        has_pieces: 1 if that has been so in all steps of its worker, and 2 if it has also seen a piece of a mean.
-        hides: 1 if a checkpoint holds a factor of the loss, and 2 if one holds a divisor.
+        has_pieces: 1 if `follows_samples` has held in all steps of its worker; 2 if the worker has also seen a piece.
+        hides: 1 if a checkpoint holds a factor of the loss, and 2 if a checkpoint holds a divisor.
         needs_device: Whether some of its divisors still lie on a device.
-        numbers: The `list_numbers` of its counted terms, one term after the other; NaN for those on a device.
+        numbers: The `list_numbers` of its counted terms, one term after the other; NaN for a number on a device.
     """
 
     samples: float
@@ -127,7 +127,7 @@ def are_usual(digests: Iterable[float]) -> bool:
 
 
 class Summariser:
-    """Summarises the losses of a worker. It remembers what earlier steps have shown to be no chance."""
+    """Summarises the losses of a worker. It remembers earlier steps, to tell a pattern from a chance."""
 
     def __init__(self) -> None:
         self._fixed_layouts: set[int] = set()  # whose number of terms does not follow the samples
@@ -293,11 +293,14 @@ class PartLosses:
 
     @property
     def terms(self) -> range:
-        """The numbers of the counted terms, if these correspond."""
+        """The indices of the counted terms. They have a meaning only if the parts' terms correspond."""
         return range(max((len(part.divisors) for part in self.parts), default=0))
 
     def is_in_doubt(self, least: Suspicion) -> bool:
-        """Whether a small divisor counts something of the batch. One that is equal in all parts needs `least`."""
+        """Whether a suspicious divisor may count something of the batch, so that the shares of its term are unknown.
+
+        A divisor that is equal in all parts raises a doubt only if its suspicion is at least `least`.
+        """
         filled = self.filled
         if len({part.layout for part in filled}) > 1:
             return any(suspicion >= least for part in filled for suspicion in part.suspicions)
@@ -358,7 +361,7 @@ def _differ_only_in_columns(filled: Sequence[LossSummary]) -> bool:
 
 
 def differ(values: Sequence[float]) -> bool:
-    """Whether all parts have a value, and these are not equal."""
+    """Whether the parts' values differ by more than rounding; False if any part has NaN instead of a value."""
     return not any(map(math.isnan, values)) and not math.isclose(min(values), max(values), rel_tol=_WITNESS_TOLERANCE)
 
 
@@ -374,7 +377,7 @@ def make_summands(form: Form, terms: int, device: torch.device) -> Tensor:
 
 
 def _expand(numbers: Tensor, samples: Tensor | int) -> Tensor:
-    """The squares are there so that the sums over the parts tell whether a number is equal in all of them."""
+    """Return the summands of `find_shares`. Sums of squares tell whether a number is equal in all parts."""
     divisor, factor, *answers, _, _ = numbers.view(*numbers.shape[:-1], -1, _NUMBERS).unbind(-1)
     ratio = divisor / samples
     has_factor = factor != 0

@@ -1,7 +1,7 @@
 """Has each term of a part's loss count by its own share, although the part's gradient has one weight in the mean.
 
 A hook on a term's node multiplies its gradient. The loss gets a new value to match, so that the mean of the parts'
-recorded losses is the loss of the batch. A term without rows gets the factor 0, and then leaves no NaN in either.
+recorded losses is the loss of the batch. A term without rows gets the factor 0, and leaves no NaN in gradient or loss.
 """
 
 from __future__ import annotations

@@ -46,9 +46,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-#: Called before or after the gradient of a batch is computed, with its number of samples; after it, with its weight.
+#: A hook before the gradient of a batch gets the number of samples. A hook after the gradient gets the batch's weight.
 BatchHook: TypeAlias = Callable[[Any], None]
-#: Is given the forward pass of a part of so many samples.
+#: Gets a part's forward pass and number of samples. It awaits the pass, and then meets the other workers.
 _Meeting: TypeAlias = Callable[[Awaitable[StepResult], int], Awaitable[None]]
 #: Up to this size for all workers together, the rows for a gathered loss take one collective between hosts.
 _MOST_LOSS_BYTES = 2 << 20
@@ -62,7 +62,7 @@ class AttemptKind(Enum):
     """How a batch is attempted."""
 
     DIVIDED = auto()  # each worker has its part, and they meet before the backward pass if the loss needs that
-    WHOLE = auto()  # after a meeting in vain: one worker has all samples, and the others have none
+    WHOLE = auto()  # after the parts were given up: one worker has all samples, and the others have none
     AGAIN = auto()  # after an overflow: what the workers have told each other in their meeting still holds
 
 
@@ -86,7 +86,7 @@ class Attempter:
 
     Attributes:
         waited_seconds: The time for which the current batch has waited for other ranks.
-        norms: Has what the batches do to the running statistics, if these follow the batches of all workers.
+        norms: Tracks how the batches change BatchNorm's running statistics, if those follow all workers' batches.
         missing: On a device, notes the parameters without a gradient for this rank's optimizer.
         before_discard: Called before the gradient of a batch without weight is overwritten with zeros.
         device_timer: See `start_device_timer`; None if nothing is timed.
@@ -124,7 +124,7 @@ class Attempter:
         self._accumulation: AccumulationPlan | None = None
         self._step = self._prepare_step(job, context)
         self._has_whole_batches = job.batch_parts == 1
-        warn_once = cache(partial(LOG.warning, "%s"))  # of each text
+        warn_once = cache(partial(LOG.warning, "%s"))  # once for each text
         self._warn: Callable[[str], None] = warn_once if context.local_state.warns else lambda text: None
         self._joiner: LossJoiner | None = None
         if job.loss_rule.gathers and not self._has_whole_batches:
@@ -143,7 +143,7 @@ class Attempter:
         self.missing = context.optimized.missing
         self.before_discard: Callable[[], None] = lambda: None
         self._locator = context.train_data.locator
-        self._loss: Tensor | float = 0.0  # that of the last batch, as it was differentiated
+        self._loss: Tensor | float = 0.0  # the last batch's loss, as it was differentiated
         loader = context.train_data.make_loader(context.layout.input_dtype)
         loader.cut = context.train_data.cut
         loader.keeps_whole = self._may_replace_parts or self._guard is not None
@@ -155,7 +155,7 @@ class Attempter:
         self._same_numbers = numbers if job.divides_batches else nullcontext()
 
     def _prepare_step(self, job: JobPlan, context: RankContext) -> BatchGradient | ManualStep:
-        """Return what runs the forward and backward passes of a batch, and ready the engine for that."""
+        """Return what runs the forward and backward passes of a batch, and prepare the engine for it."""
         if context.plan.step is not StepKind.GRADIENT:
             self._progress = ClosureProgress(self._transport, self._watchdog, job.config.fault_tolerance.stall_timeout)
             if context.plan.step is StepKind.MANUAL:
@@ -166,12 +166,12 @@ class Attempter:
 
     @property
     def batch_gradient(self) -> BatchGradient:
-        """What computes the gradient of a batch; a step that calls the optimizers itself has none."""
+        """What computes the gradient of a batch. Do not read this if the step calls the optimizers itself."""
         assert isinstance(self._step, BatchGradient)
         return self._step
 
     def get_batch_weight(self) -> float | None:
-        """During a backward pass, the weight of its gradient in means; None if that is its number of samples."""
+        """During a backward pass, the weight of its gradient in means; None if the samples are the weight."""
         return self.batch_gradient.step.batch_weight
 
     def connect(self, workers: CollectiveTransport) -> None:
@@ -186,7 +186,7 @@ class Attempter:
     def wait_for_device(self, work: Callable[[], T]) -> tuple[T, float]:
         """Run `work`, which reads from the device and so waits for the kernels that `compute` has only queued.
 
-        Returns its result, and the seconds that count as computing: none on the CPU. The watchdog times the wait.
+        Returns its result, and the seconds that count as computing, 0 on the CPU. The watchdog times the wait.
         """
         if self._staging is None:
             return work(), 0.0
@@ -198,7 +198,7 @@ class Attempter:
         return result, self._transport.clock() - began
 
     def start_device_timer(self) -> None:
-        """Time the next steps on a device with streams, which may still be working on earlier ones."""
+        """Time the next steps on a device with streams, which may still be working on earlier steps."""
         if not (self._staging and self._staging.has_streams):
             return
         timers = [timer for timer in (self.device_timer, DeviceTimer(self._device)) if timer]
@@ -206,7 +206,7 @@ class Attempter:
         self._watchdog.is_device_waiting = lambda: any(timer.is_waiting() for timer in timers)
 
     def device_waiting(self) -> AbstractContextManager[None]:
-        """A context in which the device may wait for other workers, which does not count as its own time."""
+        """A context in which the device may wait for other workers. The wait does not count as computing."""
         return self.device_timer.waiting() if self.device_timer else nullcontext()
 
     async def _attempt(self, batch: Batch, before: BatchHook, after: BatchHook, way: AttemptKind) -> None:
@@ -258,7 +258,7 @@ class Attempter:
         result = await start
         weight = samples if result.weight is None else result.weight
         part = read_loss_part(result, samples, self._lists)
-        if self._staging:  # the time of the kernels that are queued is this worker's own
+        if self._staging:  # waits for the queued kernels now, so that their time counts as computing
             part = part.on_host()
         joiner.samples = samples
         joiner.parts = None  # frees the rows of the last batch before the new ones arrive
@@ -266,7 +266,7 @@ class Attempter:
         joiner.is_alone = len(self.calls.list_callers()) == 1
 
     async def _wait(self, operation: Callable[[], Awaitable[T]], span: str = "collective") -> T:
-        """Await an exchange or a trial with the other workers within a batch. That does not count as computing."""
+        """Await an exchange or a trial with the other workers within a batch. The wait is not counted as busy."""
         self._watchdog.end()
         began = self._transport.clock()
         with self._transport.trace.span(span), self.device_waiting():
@@ -321,7 +321,7 @@ class Attempter:
             raise OutOfDeviceMemory.in_step(error) from error
 
     def _gather(self, value: Any) -> Joined | None:
-        """`nnlo.gather` within a step."""
+        """Implement `nnlo.gather` for a step that cannot pause: a whole batch needs no join, and a part fails."""
         if not (self._has_whole_batches or self.calls.has_given_up):
             raise LateGather
         return None

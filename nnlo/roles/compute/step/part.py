@@ -28,12 +28,12 @@ from nnlo.training.plan.job_plan import JobPlan
 
 
 class PartStep(Attempter):
-    """Attempts each batch until an attempt counts. The arguments are those of `Attempter`.
+    """Runs the step on a batch, and takes it back and repeats it if necessary. It takes `Attempter`'s arguments.
 
     Attributes:
         variables: What the step changes beside the weights and the exchanged buffers.
-        saver: Takes the snapshots of both.
-        keeps_up: Whether a worker without samples has to get `variables` from another. It is the same on all.
+        saver: Takes the snapshots of these variables and of the buffers.
+        keeps_up: Whether a worker without samples has to get `variables` from another worker. All workers agree.
     """
 
     def __init__(self, transport: Transport, job: JobPlan, context: RankContext, *memory: Any) -> None:
@@ -49,7 +49,7 @@ class PartStep(Attempter):
         is_scaled = isinstance(self._step, BatchGradient) and self._step.is_scaled
         self._may_take_back = self._may_replace_parts or is_scaled
         self._taken = EMPTY_PART
-        self._start: Snapshot | None = None  # that of the last attempt, while the guard defers
+        self._start: Snapshot | None = None  # the state before the last attempt, kept while the guard defers
 
     async def compute_guarded(self, part: Batch, before: BatchHook, after: BatchHook) -> Batch:
         """Compute the `part` that was taken last, or the whole batch if batches are no longer divided."""
@@ -67,8 +67,8 @@ class PartStep(Attempter):
     async def compute_part(self, part: Batch, before: BatchHook, after: BatchHook) -> Batch:
         """Run the step on this rank's samples of a batch, and return the samples that count as this rank's.
 
-        Each cause for which a step is taken back is an `except` here. If the guard `defers`, the last of them shows
-        only after the round's exchange, in `take_back_if_unusual`.
+        Each cause for which a step is taken back is an `except` here. If the guard `defers`, different terms of the
+        losses show only after the round's exchange, in `take_back_if_unusual`.
         """
         if self._accumulation:
             self._accumulation.first_row = part.first_row
@@ -114,7 +114,7 @@ class PartStep(Attempter):
             self._step.abandon()
 
     async def _give_up_part(self, start: Snapshot, part: Batch, is_first: bool) -> Batch:
-        """Return the whole batch if this worker `is_first`, and else nothing.
+        """Undo a part's attempt. Return the whole batch if this worker `is_first`, and else an empty part.
 
         The others go on as if their parts were empty, so workers whose parts are empty need not be told. Their
         variables and generators have counted this batch, and stay as they are.
@@ -134,7 +134,7 @@ class PartStep(Attempter):
         return await self.prefetcher.read_whole(part) if is_first else EMPTY_PART
 
     def _stop_compiling(self, error: FullGraphError) -> None:
-        """Have the step run uncompiled from now on. Only a `RetryingEngine` can."""
+        """Have the step run uncompiled from now on. Only a `RetryingEngine` can; this class raises."""
         raise error
 
     async def _end_calls(self, error: CallsDiffer) -> None:
@@ -157,7 +157,7 @@ class PartStep(Attempter):
         return self._call_step(self._guard.trial.find_fault, part, self.prefetcher.taken[0], form)
 
     async def _try_form(self, start: Snapshot, batch: Batch) -> bool:
-        """Try a new form of the loss from the state before its step; returns whether the parts may have it."""
+        """Take the step back, and try the new form of its loss; returns whether the batch may still be divided."""
         assert self._guard is not None
         with self.saver.save_variables():
             try_form = partial(self._guard.try_form, partial(self._try_division, self._take_back(start, batch)))
@@ -165,13 +165,13 @@ class PartStep(Attempter):
         return self.calls.next_action is NextAction.TRY
 
     def defer_comparisons(self) -> None:
-        """Compare the terms of the workers' losses after each round, which has one batch and can be repeated."""
+        """Compare the workers' losses only after each round. A round must have one batch, and be repeatable."""
         if self._guard and self._weighs_terms:
             self._guard.allow_deferring()
 
     @property
     def loss_digest(self) -> float:
-        """That of the last batch, for the round's statistics."""
+        """The digest of the last batch's loss, for the round's statistics; see `LossSummary.digest`."""
         return self._guard.digest if self._guard else ANY_DIGEST
 
     def take_back_if_unusual(self, digests: Iterable[float]) -> bool:

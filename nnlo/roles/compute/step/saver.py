@@ -14,10 +14,10 @@ from nnlo.tensors.flat import FlatModel
 
 
 class StepSaver:
-    """Has a snapshot from before each update, which may be skipped, and takes one before each attempt at a batch.
+    """Takes a snapshot before each update, in case it is skipped, and before each attempt, in case it is repeated.
 
     Args:
-        has_counters: Whether a skipped update leaves the integer buffers as they were. A script has its own ways.
+        has_counters: Whether a skipped update restores the integer buffers too. False in a custom loop.
 
     Attributes:
         saves_nearest: Whether an attempt may be the first of a new form of the loss; see `StepState.nearest`.
@@ -46,7 +46,7 @@ class StepSaver:
             self._counters = Snapshot().add_variables(variables.counting)
 
     def drop_update(self) -> None:
-        """Put back what a skipped update must not leave."""
+        """Restore the buffers and the variables that a skipped update must leave unchanged."""
         self._update.restore()
 
     def drop_update_unless(self, is_finite: Tensor) -> None:
@@ -54,11 +54,11 @@ class StepSaver:
         self._update.restore_unless(is_finite)
 
     def restore_counters(self) -> None:
-        """Put back what a skipped update does leave."""
+        """Restore the counters, which go on after a skipped update, for batches that are computed again."""
         self._counters.restore()
 
     def save_attempt(self, batch: Batch) -> Snapshot:
-        """Return all that a step on `batch` may change. An earlier result must not be used any more."""
+        """Return a snapshot of all that a step on `batch` may change. Earlier snapshots become invalid."""
         snapshot = self.save_variables().add_batch((batch.x, batch.y), self._flat.vector.device)
         buffers = self._buffers
         if buffers and (not self._is_first_attempt or self._flat.layout.norms):
@@ -73,7 +73,7 @@ class StepSaver:
         return SavedBuffers(self._flat, has_counters=True, has_norm_counts=True)
 
     def save_variables(self) -> Snapshot:
-        """Return the variables and the global generators."""
+        """Return a snapshot of the variables and the global generators."""
         variables = self._variables
         snapshot = Snapshot().add_variables(variables.repeated)
         if self.saves_nearest:
