@@ -1,229 +1,134 @@
-"""The speed-up of a whole job, with its validations, checkpoints and test, against torch's DDP over gloo.
+"""The time of whole jobs, with their validations and checkpoints, against torch's DDP over gloo.
 
-python benchmarks/whole_job.py                       # all programs on 16 ranks
-python benchmarks/whole_job.py --programs DDP fit    # only these rows
+python benchmarks/whole_job.py --rounds 3                        # all jobs
+python benchmarks/whole_job.py --jobs cnn --programs DDP fit     # only these rows
+python benchmarks/whole_job.py --jobs sleeping --ranks 16
 
-A small MLP sleeps 3 ms for each row of a forward pass, and 9 ms in training, so that 16 ranks fit on a few cores.
-It has 8,192 training rows, and 2,048 each for validation and the test. It trains 3 epochs with a global batch of 512
-and AdamW, validates in batches of 32, saves a checkpoint in each epoch, and tests the best weights.
+The jobs of `helpers/job_models.py` train with AdamW for three epochs, each with a validation and a checkpoint. They are
+timed from the start of the first process to the end of the last. DDP has two ranks. `fit` and `TrainingDriver` have
+their defaults on `mpirun -np 3`, so a master and two workers; a custom loop splits its batches on two ranks.
+`TrainingDriver` reads HDF5 files during the training, and the others load them first. "DDP-fused" has a fused AdamW.
 
-DDP shards its validation and test. "loop" adds up its shard in the same way, and "loop-gather" calls `nnlo.gather` for
-each validation batch. Imports are not timed. The time of one process is not measured: it is the sum of its sleeps.
+The job "sleeping" shows the speed-up on many ranks: see `contenders/sleeping_job.py`.
 """
 
 from __future__ import annotations
 
 import argparse
-import copy
 import json
+import os
+import shutil
+import sys
 import tempfile
 import time
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
 
-import torch
-import torch.distributed as dist
-import torch.nn.functional as F
-from helpers.launch import ranks_of
+from contenders import sleeping_job
+from contenders.job import DDP_RANKS
+from helpers.job_models import EPOCHS, JOBS, LR
+from helpers.launch import CONTENDERS, PYTHON, figures, said, side_by_side
 from helpers.paired import interleaved, medians
 from helpers.quick import parse_with_quick
-from torch import Tensor, nn
-from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
-from nnlo import evaluate, fit, gather, init
-from nnlo.comm import world_comm
+SLEEPING = "sleeping"
+BASELINES = ("DDP", "DDP-fused")
+COMPUTING_PROGRAMS = (*BASELINES, "fit", "loop", "driver")
+VARIABLES = {"GLOO_SOCKET_IFNAME": "lo", "KERAS_BACKEND": "torch"}
+MODEL_FILE = """\
+import sys
 
-WIDTH = 32
-BATCH = 512
-VAL_BATCH = 32
-EPOCHS = 3
-LR = 1e-3
-#: The seconds that the model sleeps for each row.
-TRAINING_SLEEP = 0.009
-FORWARD_SLEEP = 0.003
-#: The training rows for each row of the validation set, and of the test set.
-ROWS_PER_HELD_OUT = 4
+sys.path.append({contenders!r})
+from helpers.job_models import JOBS
 
 
-def sleep_for(x: Tensor, trains: bool) -> Tensor:
-    time.sleep(len(x) * (TRAINING_SLEEP if trains else FORWARD_SLEEP))
-    return x
+def get_model():
+    return JOBS[{job!r}].build()
 
 
-class Sleep(nn.Module):
-    def forward(self, x: Tensor) -> Tensor:
-        return sleep_for(x, self.training)
+def get_loss():
+    return JOBS[{job!r}].loss
+"""
 
 
-def build_torch_model() -> nn.Module:
-    return nn.Sequential(Sleep(), nn.Linear(WIDTH, WIDTH), nn.ReLU(), nn.Linear(WIDTH, 2))
+def run_driver(job: str, folder: Path) -> float:
+    """Train by `TrainingDriver`, and return the last validation loss."""
+    (folder / "net.py").write_text(MODEL_FILE.format(contenders=str(CONTENDERS), job=job))
+    files = {"model": "net.py", "train-data": "train.h5", "val-data": "val.h5", "checkpoint": "saved", "output": "out"}
+    flags = [f"--{flag}={folder / name}" for flag, name in files.items()]
+    flags += f"--batch {JOBS[job].batch} --epochs {EPOCHS} --optimizer adamw --lr {LR} --checkpoint-interval 1".split()
+    said(["mpirun", "-np", str(DDP_RANKS + 1), PYTHON, "-m", "nnlo.drivers.TrainingDriver", *flags])
+    [history] = folder.glob("out/*history.json")
+    return float(json.loads(history.read_text())["epochs"][-1]["val_loss"])
 
 
-def build_keras_model() -> Any:
-    import keras
-
-    class KerasSleep(keras.Layer):
-        def call(self, x: Tensor, training: bool = False) -> Tensor:
-            return sleep_for(x, training)
-
-        def compute_output_shape(self, shape: Any) -> Any:
-            return shape
-
-    layers = [KerasSleep(), keras.layers.Dense(WIDTH, "relu"), keras.layers.Dense(2)]
-    model = keras.Sequential([keras.Input((WIDTH,)), *layers])
-    model.compile(keras.optimizers.AdamW(LR), keras.losses.SparseCategoricalCrossentropy(from_logits=True))
-    return model
+def run_script(job: str, program: str, folder: Path) -> float:
+    """Train by a program of `contenders/job.py`, and return the last validation loss."""
+    command = [PYTHON, str(CONTENDERS / "job.py"), job, program, str(folder)]
+    if program in BASELINES:
+        if code := side_by_side([[*command, str(rank)] for rank in range(DDP_RANKS)], **VARIABLES):
+            sys.exit(f"{' '.join(command)}: exit code {code}")
+    else:
+        said(["mpirun", "-np", str(DDP_RANKS + (program == "fit")), *command])
+    return float(json.loads((folder / "loss.json").read_text()))
 
 
-def make_data(rows: int) -> TensorDataset:
-    x = torch.randn(rows, WIDTH)
-    return TensorDataset(x, (x[:, 0] > 0).long())
+def time_computing(job: str, program: str, data: Path) -> dict[str, float]:
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(shutil.copytree(data, name, dirs_exist_ok=True, copy_function=os.link))
+        start = time.perf_counter()
+        loss = run_driver(job, folder) if program == "driver" else run_script(job, program, folder)
+        return {"seconds": time.perf_counter() - start, "loss": loss}
 
 
-@torch.no_grad()
-def sum_losses(model: nn.Module, loader: Any, gathers: bool = False) -> Tensor:
-    model.eval()
-    total = torch.zeros(())
-    for x, y in loader:
-        output, labels = gather((model(x), y)) if gathers else (model(x), y)
-        total += F.cross_entropy(output, labels, reduction="sum")
-    return total
-
-
-def train_by_ddp(model: nn.Module, sets: list[TensorDataset], folder: Path) -> float:
-    comm = world_comm()
-    dist.init_process_group("gloo", f"file://{folder}/store", rank=comm.rank, world_size=comm.size)
-    train, val, test = sets
-    wrapped = nn.parallel.DistributedDataParallel(model)
-    optimizer = torch.optim.AdamW(model.parameters(), LR)
-    sampler: DistributedSampler[Any] = DistributedSampler(train)
-
-    def score(data: TensorDataset) -> float:
-        total = sum_losses(model, DataLoader(data, VAL_BATCH, sampler=range(comm.rank, len(data), comm.size)))
-        dist.all_reduce(total)
-        return float(total) / len(data)
-
-    best = float("inf")
-    for epoch in range(EPOCHS):
-        sampler.set_epoch(epoch)
-        model.train()
-        for x, y in DataLoader(train, BATCH // comm.size, sampler=sampler):
-            optimizer.zero_grad()
-            F.cross_entropy(wrapped(x), y).backward()
-            optimizer.step()
-        if (loss := score(val)) < best:
-            best = loss
-            best_weights = copy.deepcopy(model.state_dict())
-        if comm.rank == 0:
-            torch.save([model.state_dict(), optimizer.state_dict(), best_weights], folder / "checkpoint.pt")
-    model.load_state_dict(best_weights)
-    return score(test)
-
-
-def train_by_fit(model: Any, sets: list[TensorDataset], folder: Path, micro_batch: int | None = None) -> float:
-    train, val, test = sets
-    options: dict[str, Any] = {"batch": BATCH, "val_batch": VAL_BATCH, "checkpoint": folder, "checkpoint_interval": 1}
-    options |= {
-        "split_batches": True,
-        "share_validation": True,
-        "micro_batch": micro_batch,
-        "restore_best_weights": True,
-    }
-    if isinstance(model, nn.Sequential):  # a Keras model brings its optimizer
-        options["optimizer"] = torch.optim.AdamW(model.parameters(), LR)
-    fit(model, train, val, epochs=EPOCHS, verbose=False, **options)
-    return evaluate(model, test, batch=VAL_BATCH, micro_batch=micro_batch)["loss"]
-
-
-def train_by_loop(model: nn.Module, sets: list[TensorDataset], folder: Path, gathers: bool = False) -> float:
-    run = init(split_batches=True, checkpoint=folder, checkpoint_interval=1, verbose=False)
-    loaders = [DataLoader(sets[0], BATCH, shuffle=True), *(DataLoader(data, VAL_BATCH) for data in sets[1:])]
-    model, optimizer, train, val, test = run.prepare(model, torch.optim.AdamW(model.parameters(), LR), *loaders)
-
-    def score(loader: Any) -> float:
-        total = sum_losses(model, loader, gathers)
-        return float(total if gathers else run.sum(total)) / len(loader.dataset)
-
-    best = float("inf")
-    for _ in run.epochs(EPOCHS):
-        model.train()
-        for x, y in train:
-            optimizer.zero_grad()
-            run.backward(F.cross_entropy(model(x), y))
-            optimizer.step()
-        if (loss := score(val)) < best:
-            best = loss
-            best_weights = copy.deepcopy(model.state_dict())
-    model.load_state_dict(best_weights)
-    loss = score(test)
-    run.finish()
-    return loss
-
-
-#: Each program returns the loss on the test set.
-PROGRAMS: dict[str, Callable[[Any, list[TensorDataset], Path], float]] = {
-    "DDP": train_by_ddp,
-    "fit": train_by_fit,
-    "micro_batch": partial(train_by_fit, micro_batch=16),
-    "keras": train_by_fit,
-    "loop": train_by_loop,
-    "loop-gather": partial(train_by_loop, gathers=True),
-}
-
-
-def run_rank(program: str, rows: int, folder: str) -> None:
-    """One process of a run; the first prints the result."""
-    comm = world_comm()
-    torch.manual_seed(0)
-    sets = [make_data(rows), make_data(rows // ROWS_PER_HELD_OUT), make_data(rows // ROWS_PER_HELD_OUT)]
-    model = build_keras_model() if program == "keras" else build_torch_model()
-    torch.optim.AdamW(model.parameters())  # so that the imports of torch's optimizers do not count
-    comm.Barrier()
-    start = time.perf_counter()
-    loss = PROGRAMS[program](model, sets, Path(folder))
-    seconds = comm.gather(time.perf_counter() - start)
-    if program == "DDP":
-        dist.destroy_process_group()
-    if comm.rank == 0:
-        print(json.dumps({"seconds": max(seconds), "test loss": loss}))
-
-
-def run_program(program: str, ranks: int, rows: int) -> Any:
+def time_sleeping(program: str, ranks: int, rows: int) -> dict[str, float]:
     with tempfile.TemporaryDirectory() as folder:
-        settings = json.dumps([program, rows, folder])
-        return ranks_of(__file__, ranks, settings, GLOO_SOCKET_IFNAME="lo", KERAS_BACKEND="torch")
+        script = [PYTHON, str(CONTENDERS / "sleeping_job.py"), program, str(rows), folder]
+        return dict(figures(["mpirun", "-np", str(ranks), *script], **VARIABLES))
 
 
-def print_table(results: dict[str, dict[str, float]], ranks: int, rows: int) -> None:
-    alone = EPOCHS * rows * TRAINING_SLEEP + (EPOCHS + 1) * (rows // ROWS_PER_HELD_OUT) * FORWARD_SLEEP
-    print(f"\nOne process takes {alone:.1f} s, as computed from its sleeps.\n")
-    print(f"| {ranks} ranks | seconds | speed-up | of DDP's | test loss |")
-    print("| --- " * 5 + "|")
-    for program, result in results.items():
-        seconds = result["seconds"]
-        relative = f"{results['DDP']['seconds'] / seconds:.2f}" if "DDP" in results else ""
-        print(f"| {program} | {seconds:.1f} | {alone / seconds:.1f} | {relative} | {result['test loss']:.3f} |")
+def measure(job: str, arguments: argparse.Namespace) -> dict[str, list[dict[str, float]]]:
+    """Return the results of each round, for each chosen program that the job has."""
+    known = sleeping_job.PROGRAMS if job == SLEEPING else COMPUTING_PROGRAMS
+    programs = [program for program in known if program in arguments.programs]
+    if job == SLEEPING:
+        runs = {program: partial(time_sleeping, program, arguments.ranks, arguments.rows) for program in programs}
+        return interleaved(runs, arguments.rounds)
+    with tempfile.TemporaryDirectory() as data:
+        JOBS[job].write_data(Path(data), arguments.steps or JOBS[job].steps)
+        runs = {program: partial(time_computing, job, program, Path(data)) for program in programs}
+        return interleaved(runs, arguments.rounds)
+
+
+def print_table(jobs: dict[str, dict[str, list[dict[str, float]]]]) -> None:
+    print("\n| job | program | seconds | speed relative to DDP | to DDP-fused | loss |")
+    print("| --- " * 6 + "|")
+    for job, rounds in jobs.items():
+        results = medians(rounds)
+        for program, result in results.items():
+            seconds = result["seconds"]
+            speeds = (f"{results[base]['seconds'] / seconds:.2f}" if base in results else "" for base in BASELINES)
+            print(f"| {job} | {program} | {seconds:.1f} | {' | '.join(speeds)} | {result['loss']:.3f} |")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--programs", nargs="+", choices=list(PROGRAMS), default=list(PROGRAMS))
-    parser.add_argument("--ranks", type=int, default=16)
-    parser.add_argument("--rows", type=int, default=8192, help="the size of the training set")
+    jobs = [*JOBS, SLEEPING]
+    programs = list(dict.fromkeys([*COMPUTING_PROGRAMS, *sleeping_job.PROGRAMS]))
+    parser.add_argument("--jobs", nargs="+", choices=jobs, default=jobs)
+    parser.add_argument("--programs", nargs="+", choices=programs, default=programs)
+    parser.add_argument("--steps", type=int, help="another number of steps in an epoch than a job has")
+    parser.add_argument("--ranks", type=int, default=16, help='of the job "sleeping"')
+    parser.add_argument("--rows", type=int, default=8192, help='the size of the training set of the job "sleeping"')
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--out", type=Path, help="a JSON file for the results")
-    parser.add_argument("--rank", help=argparse.SUPPRESS)
-    arguments = parse_with_quick(parser, ranks=2, rows=32)
-    if arguments.rank:
-        run_rank(*json.loads(arguments.rank))
-        return
-    runs = {name: partial(run_program, name, arguments.ranks, arguments.rows) for name in arguments.programs}
-    rounds = interleaved(runs, arguments.rounds)
-    print_table(medians(rounds), arguments.ranks, arguments.rows)
+    arguments = parse_with_quick(parser, jobs=["unet", SLEEPING], steps=2, ranks=2, rows=32)
+    results = {job: measure(job, arguments) for job in arguments.jobs}
+    print_table(results)
+    if SLEEPING in results:
+        print(f"\nOne process would sleep for {sleeping_job.count_sleep_seconds(arguments.rows):.1f} s.")
     if arguments.out:
-        arguments.out.write_text(json.dumps(rounds, indent=1))
+        arguments.out.write_text(json.dumps(results, indent=1))
 
 
 if __name__ == "__main__":
