@@ -1,7 +1,8 @@
 """Reads a batch for the trial, and its two parts as workers would get them: each collated by itself, and unequal.
 
 The batch has as many samples as a worker's part, so that it needs the memory and the time of a step. A small model gets
-a global batch. Each worker takes other samples, as far as the data allow it, and cuts them at another place.
+twice as many, or 64 if that is more, up to a global batch. So the trial costs a few steps on any number of workers.
+Each worker takes other samples, as far as the data allow it, and cuts them at another place.
 """
 
 from __future__ import annotations
@@ -42,8 +43,10 @@ from nnlo.training.plan.job_plan import JobPlan
 
 #: The number of workers that make a trial, side by side.
 TRYING_WORKERS = 4
-#: A model is small if its weights times the elements of a global batch, which bounds a pass's work, are so few.
+#: A model is small if its weights times the elements of the tried batch, which bounds a pass's work, are so few.
 _SMALL_WORK = 1 << 26
+#: A small model is tried on so many samples, unless two parts have more, or the global batch has fewer.
+_SMALL_MODEL_SAMPLES = 64
 
 #: So many collations of the same samples show whether `collate_fn` draws random numbers.
 _COLLATIONS = 4
@@ -112,11 +115,19 @@ class TrialSamples:
         if self._part:
             return [max(2 * LEAST_PART, self._part.samples // 2) if self._job.amp else self._part.samples]
         size = self._step_size // 2 if self._job.amp else self._step_size  # the trial computes in full precision
+        sizes = [min(self.most, max(size, self.least))]
+        larger = min(self.most, max(2 * self._step_size, _SMALL_MODEL_SAMPLES))
+        if self._needs_most:
+            sizes.insert(0, self.most)
+        elif self._estimate_work(larger) <= _SMALL_WORK:
+            sizes.insert(0, larger)
+        return [size for size in dict.fromkeys(sizes) if size > 1]
+
+    def _estimate_work(self, size: int) -> float:
+        """Return the number of the model's weights, times the number of elements in a batch of this `size`."""
         first = self._sample.to_batch(self._dtype)
         elements = max(1, sum(map(_count_elements, list_arrays([first.x, first.y]))) / first.samples)
-        is_small = self.most * elements * sum(map(nn.Parameter.numel, self._module.parameters())) <= _SMALL_WORK
-        sizes = [self.most] * (is_small or self._needs_most) + [min(self.most, max(size, self.least))]
-        return [size for size in dict.fromkeys(sizes) if size > 1]
+        return size * elements * sum(map(nn.Parameter.numel, self._module.parameters()))
 
     def is_too_few(self, part: Batch) -> bool:
         """Return whether a part has a single sample, which no worker gets, and which many programs cannot take."""
