@@ -192,7 +192,15 @@ def are_identical(first: Tensor, second: Tensor) -> bool:
         return False
     if first.is_quantized:
         return torch.equal(first.cpu(), second.cpu())
-    return torch.equal(as_bytes(first), as_bytes(second))
+    return have_same_bytes(first, second)
+
+
+def have_same_bytes(first: Tensor, second: Tensor) -> bool:
+    """Whether `as_bytes` gives the same for both. torch compares words several times as fast as single bytes."""
+    both = as_bytes(first), as_bytes(second)
+    if all(len(data) % 4 == data.storage_offset() % 4 == 0 for data in both):
+        return torch.equal(both[0].view(torch.int32), both[1].view(torch.int32))
+    return torch.equal(*both)
 
 
 def split_elements(tensor: Tensor) -> Tensor:

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
 
-from nnlo.tensors.named import as_bytes
+from nnlo.tensors.named import have_same_bytes
 from nnlo.torch_compat import tensor_version
 
 _WRITING_OPERATORS = ("__setitem__", "__iadd__", "__isub__", "__imul__", "__itruediv__", "__ior__", "__iand__")
@@ -95,7 +95,7 @@ class SavedTensor:
     def _has_saved_values(self, tensor: Tensor) -> bool:
         if self.values is self.memory:
             return True
-        return tensor.shape == self.values.shape and torch.equal(as_bytes(tensor), as_bytes(self.values))
+        return tensor.shape == self.values.shape and have_same_bytes(tensor, self.values)
 
 
 def read_version(tensor: Tensor) -> int:
