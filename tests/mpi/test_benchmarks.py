@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
+import sys
 from pathlib import Path
 
 import pytest
@@ -93,3 +95,13 @@ def test_convergence_measures_the_shapes(tmp_path):
 @pytest.mark.sweep
 def test_data_measures_a_long_list(tmp_path):
     assert re.search(TABLE_ROW, run_quickly("data", tmp_path, "--long-lists", "--only", "lzf"), re.MULTILINE)
+
+
+@pytest.mark.slow
+def test_a_job_of_several_epochs_holds_few_copies_of_the_weights(tmp_path):
+    """The weights, their gradient and AdamW's state are four. The peak is 5.2, and varies by less than a copy."""
+    layers, epochs = 12, 3
+    command = [SCRIPTS["large"], "--rank", json.dumps(["object", layers, epochs, str(tmp_path)])]
+    result = launch(2, [sys.executable, *command], timeout=120)
+    assert result.code == 0, result
+    assert 4 < json.loads(result.stdout.splitlines()[-1])["peak"] < 6
