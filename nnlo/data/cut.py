@@ -258,7 +258,7 @@ def choose_probe_rows(samples: int, shares: Shares) -> slice:
 def choose_least_part(batch_size: int, workers: int) -> int:
     """Return the fewest samples of a part, for `divide_rows`.
 
-    This is `LEAST_PART`, unless a full batch has a part for every worker only if parts of a single sample are allowed.
+    This is 1 if a full batch has a sample for every worker, but not `LEAST_PART` samples. Else it is `LEAST_PART`.
     """
     return 1 if workers <= batch_size < LEAST_PART * workers else LEAST_PART
 

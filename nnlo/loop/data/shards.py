@@ -265,7 +265,9 @@ class RoundRobinShard(MapShard):
         return done
 
     def take_over(self, worker: WorkerRank, done: Collection[int], lost_samples: int) -> bool:
-        """Reassign the batches that lost workers have left: all but `done`, and the first `lost_samples` of the rest.
+        """Reassign the batches that lost workers have left.
+
+        The batches in `done` are left out. So are the first of the other batches, up to `lost_samples` samples.
 
         Returns:
             Whether there is any such batch.

@@ -379,7 +379,10 @@ def keeps_parts(job: JobPlan, rule: LossRule) -> bool:
 
 
 def _stay_local(gathering: _Gathering, reads_form: bool = True) -> _Gathering:
-    """Return the choice that gives a mean loss each part. After a failed gather, one worker would compute it all."""
+    """Return the choice that computes the loss, which is a mean, on each part.
+
+    Gathering is not even tried, since one worker computes a batch whole if its outputs cannot be joined.
+    """
     job = gathering.job
     summary = "the loss gets each part: it is a mean over samples, whose outputs differ in length"
     rule = replace(job.loss_rule, most_bytes=0, is_required=False, summary=summary, decision="part")

@@ -57,7 +57,7 @@ _DIFFERENT = (
     "own, also for no rows"
 )
 _REASONS = {WeightingPlan.DIFFERENT: _DIFFERENT, WeightingPlan.IN_DOUBT: IN_DOUBT, WeightingPlan.HIDDEN: HIDDEN}
-#: So many epochs begin with a trial. A later epoch does if so many steps have passed since the last trial.
+#: Each of the first `_TRIED_EPOCHS` begins with a trial. Later epochs do so at least `_STEPS_BETWEEN_TRIALS` apart.
 _TRIED_EPOCHS = 10
 _STEPS_BETWEEN_TRIALS = 200
 #: Batches are computed whole for good if so many steps have passed, and no trial has vouched for any form.

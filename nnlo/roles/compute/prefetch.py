@@ -114,7 +114,10 @@ class Prefetcher:
         return None
 
     def locate(self, ahead: int) -> tuple[int, int]:
-        """The epoch and the number of the batch that follows the next `ahead` batches, or the next epoch's first."""
+        """Return the epoch and the number of the batch after the next `ahead` batches.
+
+        If no such batch is assigned, this is the first batch of the epoch after the last assigned batch.
+        """
         for span in self.spans:
             if ahead < span.count:
                 return span.epoch, span.first + ahead

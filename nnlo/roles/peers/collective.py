@@ -5,7 +5,7 @@ buffers. `reducer_choice.py` chooses how the updates travel. On a device, the ho
 without waiting for their results (`late_reading.py`).
 
 `nnlo.gather` adds two collectives to a step of `fit`: one for the rows, and one in the backward pass, in which each
-worker gets only the gradients of its own rows. A step with one gather and a short gradient so has three collectives.
+worker gets only the gradients of its own rows. With one gather and a short gradient, a step has three collectives.
 These cases add more:
 
 - Between hosts, rows of more than 64 KiB for all workers together take a second collective in each direction.

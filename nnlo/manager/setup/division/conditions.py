@@ -56,7 +56,7 @@ def can_collate_whole(job: JobPlan) -> bool:
 
 
 def can_try_whole_collation(job: JobPlan, state: SavedState) -> bool:
-    """Return whether a second trial, with batches that are collated whole, could spare the job whole batches."""
+    """Return whether collating each batch whole could be tried, so that one worker need not compute it alone."""
     return can_compute_whole(job, state) and can_collate_whole(job)
 
 

@@ -28,12 +28,12 @@ from nnlo.training.plan.job_plan import JobPlan
 
 
 class PartStep(Attempter):
-    """Runs the step on a batch, and takes it back and repeats it if necessary. It takes `Attempter`'s arguments.
+    """Runs the step on a batch. If necessary, it undoes the step and repeats it. It takes `Attempter`'s arguments.
 
     Attributes:
         variables: What the step changes beside the weights and the exchanged buffers.
         saver: Takes the snapshots of these variables and of the buffers.
-        keeps_up: Whether a worker without samples has to get `variables` from another worker. All workers agree.
+        keeps_up: Whether a worker without samples has to get `variables` from another; equal on all workers.
     """
 
     def __init__(self, transport: Transport, job: JobPlan, context: RankContext, *memory: Any) -> None:

@@ -54,7 +54,7 @@ class StepSaver:
         self._update.restore_unless(is_finite)
 
     def restore_counters(self) -> None:
-        """Restore the counters, which go on after a skipped update, for batches that are computed again."""
+        """Restore the variables that count steps, before batches are computed again. `drop_update` lets them go on."""
         self._counters.restore()
 
     def save_attempt(self, batch: Batch) -> Snapshot:
