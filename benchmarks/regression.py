@@ -3,10 +3,14 @@
     git worktree add ../before COMMIT && make -C ../before demo
     python benchmarks/regression.py ../before --workloads tiny --only downpour allreduce
     python benchmarks/regression.py ../before --parts buffers
+    python benchmarks/regression.py ../before --parts readme --headlines cnn large --rounds 3
 
-Both checkouts run the same programs, in turns of 0.1 s (`helpers/turns.py`). The part `throughput` compares the
-samples/s of the workloads of `throughput.py`. The part `buffers` compares the time of a step and the peak memory of a
-custom loop with a constant buffer of 95 MiB (`contenders/table.py`): persistent or not, and with or without
+The part `readme` runs this checkout's scripts for the rows of the README's table (`helpers/headlines.py`), with each
+checkout's nnlo in turn. A round of all rows takes about half an hour, and the rows with hosts need root.
+
+In the other parts, both checkouts run the same programs in turns of 0.1 s (`helpers/turns.py`). The part `throughput`
+compares the samples/s of the workloads of `throughput.py`. The part `buffers` compares the time of a step and the peak
+memory of a custom loop with a constant buffer of 95 MiB (`contenders/table.py`): persistent or not, and with or without
 micro-batches.
 """
 
@@ -14,21 +18,24 @@ from __future__ import annotations
 
 import argparse
 import re
+import shlex
 import statistics
 import tempfile
+from functools import cache
 from itertools import product
 from pathlib import Path
 
 from contenders.table import BATCH
 from helpers.driver_command import training
-from helpers.launch import CONTENDERS, PYTHON
+from helpers.headlines import HEADLINES
+from helpers.launch import CONTENDERS, PYTHON, said
 from helpers.quick import parse_with_quick
 from helpers.turns import Contender, median_ratio, started, take_turns
 from helpers.workloads import WORKLOADS, Workload
 from throughput import MODES
 
-DEFAULT_MODES = ["downpour", "downpour --transport mpi", "downpour --synchronous", "allreduce"]
-PARTS = ["throughput", "buffers"]
+DEFAULT_MODES = ["default", "downpour", "downpour --transport mpi", "downpour --synchronous", "allreduce"]
+PARTS = ["throughput", "buffers", "readme"]
 BUFFERS = ["persistent", "non-persistent"]
 
 
@@ -84,6 +91,29 @@ def report_buffers(arguments: argparse.Namespace) -> None:
         print(f"| {kind} | {count if count > 1 else 'none'} | {compare_table(flags, arguments)} |", flush=True)
 
 
+def report_headlines(arguments: argparse.Namespace) -> None:
+    pythons = {"this": PYTHON, "other": str(arguments.checkout.resolve() / ".venv/bin/python")}
+
+    @cache  # some commands print several of the figures
+    def run(command: str, checkout: str, _round: int) -> str:
+        script, *flags = shlex.split(command)
+        python = pythons[checkout]
+        quick = ["--quick"] if arguments.quick else []
+        return said([python, str(Path(__file__).parent / script), *flags, *quick], NNLO_BENCHMARK_PYTHON=python)
+
+    print("| row of the README | column | this checkout | the other | ratio; above 1 is better |")
+    print("| --- " * 5 + "|")
+    for name in arguments.headlines:
+        headline = HEADLINES[name]
+        rounds = [
+            [headline.read(run(headline.command, checkout, turn)) for checkout in pythons]
+            for turn in range(arguments.rounds)
+        ]
+        this, other = map(statistics.median, zip(*rounds, strict=True))
+        ratio = other / this if headline.is_cost else this / other
+        print(f"| {name} | {headline.column} | {this:g} | {other:g} | {ratio:.3f} |", flush=True)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("checkout", type=Path, help="the checkout to compare with")
@@ -94,15 +124,17 @@ def main() -> None:
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
     parser.add_argument("--buffers", nargs="+", choices=BUFFERS, default=BUFFERS)
     parser.add_argument("--rows", type=int, default=25_000, help="of the buffer, each of 1,000 floats")
-    arguments = parse_with_quick(
-        parser, rounds=1, seconds=0.2, workloads=["tiny"], only=["downpour"], buffers=["persistent"], rows=100
-    )
+    parser.add_argument("--headlines", nargs="+", choices=HEADLINES, default=list(HEADLINES))
+    few = {"workloads": ["tiny"], "only": ["downpour"], "buffers": ["persistent"], "headlines": ["large", "large-peak"]}
+    arguments = parse_with_quick(parser, rounds=1, seconds=0.2, rows=100, **few)
     if not (arguments.checkout / ".venv").is_dir():
         parser.error(f"{arguments.checkout} has no .venv: run `make demo` there")
     if "throughput" in arguments.parts:
         report_throughput(arguments)
     if "buffers" in arguments.parts:
         report_buffers(arguments)
+    if "readme" in arguments.parts:
+        report_headlines(arguments)
 
 
 if __name__ == "__main__":

@@ -74,6 +74,7 @@ def test_regression_compares_with_another_checkout(tmp_path):
     output = run_quickly("regression", tmp_path, tmp_path)
     assert "| tiny | downpour | " in output
     assert re.findall(r"^\| persistent \| (\w+) \| \d", output, re.MULTILINE) == ["none", "4"]
+    assert re.search(r"^\| large-peak \| peak \| \d", output, re.MULTILINE)
 
 
 @pytest.mark.sweep
