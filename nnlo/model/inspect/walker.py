@@ -24,11 +24,12 @@ from torch import Tensor, nn
 from torch.distributions import Distribution
 from torch.utils.data import Dataset, Sampler
 
-#: Python itself, libraries that compute or hold data, and libraries that log, track or draw.
+#: Python itself, libraries that compute or hold data, and libraries that log, track, draw or test.
 _LIBRARIES = sys.stdlib_module_names.union(
     ("nnlo", "torch", "torchmetrics", "keras", "numpy", "scipy", "pandas", "h5py", "mpi4py", "triton"),
     ("tqdm", "rich", "loguru", "structlog", "matplotlib", "IPython", "tensorboard", "tensorboardX", "tensorflow"),
     ("mlflow", "wandb", "neptune", "comet_ml", "clearml", "aim", "optuna"),
+    ("pytest", "_pytest"),  # a step that names it would lead to every test of the session
 )
 #: Classes of libraries that hold a user's settings, as their dataclasses and callable objects do.
 _HOLDERS = (Dataset, Sampler, Distribution, Namespace, SimpleNamespace, UserDict)

@@ -15,6 +15,7 @@ from torch import nn
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.model.inspect import write_guard
+from nnlo.model.inspect.reachable import list_reachable
 from nnlo.model.inspect.snapshot import Snapshot
 from nnlo.model.inspect.walker import Member
 from tests.support.batch_losses import assert_same_model, dice
@@ -163,3 +164,8 @@ def test_without_a_trial_a_batch_is_divided_only_if_something_vouches_for_it(ste
     assert_same_model(model, program.train_plainly()[0])
     warnings = history.get("warnings", [])
     assert [WHOLE in text and "gather_loss=False" in text for text in warnings] == [True] * is_whole
+
+
+def test_a_step_that_names_pytest_does_not_lead_to_the_session():
+    members = list_reachable({"step": lambda model, batch: pytest.fail("no step is run")}, nn.Identity())
+    assert [member.path for member in members] == ["step", "step.pytest"]
