@@ -112,13 +112,13 @@ def test_a_chunk_is_decoded_about_once(workers, options, preloading, most, tmp_p
     assert "reads the files" not in caplog.text
 
 
-@pytest.mark.parametrize(("workers", "batches"), [(1, 0), (3, 3), (8, 4)])
-def test_the_trial_of_parts_reads_one_batch_on_at_most_four_workers(workers, batches, tmp_path):
+@pytest.mark.parametrize(("workers", "rows"), [(1, 0), (3, 3 * 108), (8, 4 * 64)])
+def test_the_trial_reads_two_parts_or_64_rows_on_at_most_four_workers(workers, rows, tmp_path):
     files = write_files(tmp_path, COUNTS, CHUNK_ROWS)
     tried, untried = CountedChunks(preloading=0), CountedChunks(preloading=0)
     count_reads(tried, files, workers, gather_loss=None)
     count_reads(untried, files, workers)
-    assert tried.rows.total() - untried.rows.total() == batches * BATCH
+    assert tried.rows.total() - untried.rows.total() == rows
 
 
 @pytest.mark.parametrize("workers", [1, 8])
