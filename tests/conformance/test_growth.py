@@ -56,7 +56,7 @@ def measure_round(row, workers, monkeypatch):
     return found
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("row", [row for row in TABLE if codec_of_row(row)], ids=lambda row: row.id)
 @pytest.mark.parametrize("workers", [2, 4, 16])
 def test_bytes_and_vectors_of_a_round(workers, row, monkeypatch):

@@ -72,7 +72,7 @@ def on_quadratic(row: Row, workers: int = 3, epochs: int | None = None, make: Ca
     return train_here(world(row, workers), Rows(x, y, 8), algo, make, **options)
 
 
-@pytest.mark.sampled(20)
+@pytest.mark.sampled(1)
 @each_long_training
 def test_converges_on_a_quadratic(row: Row) -> None:
     run = on_quadratic(row)
@@ -93,7 +93,7 @@ def perceptron() -> nn.Module:
     return nn.Sequential(nn.Linear(64, 32), nn.ReLU(), nn.Linear(32, 10))
 
 
-@pytest.mark.sampled(6)
+@pytest.mark.sampled(1)
 @each_mode_and_codec
 def test_learns_the_digits(row: Row) -> None:
     (x, y), (tx, ty) = digits()
@@ -106,7 +106,7 @@ def test_learns_the_digits(row: Row) -> None:
 # What holds for any number of workers.
 
 
-@pytest.mark.sampled(39)
+@pytest.mark.sampled(4)
 @each_training
 @pytest.mark.parametrize(("workers", "dtype"), [(1, torch.float32), (2, torch.float32), (7, torch.float64)], ids=str)
 def test_any_number_of_workers_keeps_types_and_shapes(workers: int, dtype: torch.dtype, row: Row) -> None:
@@ -123,7 +123,7 @@ def test_any_number_of_workers_keeps_types_and_shapes(workers: int, dtype: torch
     assert run.last["val_loss"] < run.history["epochs"][0]["loss"]
 
 
-@pytest.mark.sampled(13)
+@pytest.mark.sampled(5)
 @each_training
 def test_same_seed_same_bits(row: Row) -> None:
     first, second = on_quadratic(row, epochs=2), on_quadratic(row, epochs=2)

@@ -11,6 +11,7 @@ from tests.support.manual_steps import assert_same
 test = bodies_test(ranks=(3,), seconds=60, others=())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", list(steps.CASES))
 def body_equals_a_plain_loop(comm, name):
     step = steps.CASES[name]

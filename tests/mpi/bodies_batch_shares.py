@@ -79,6 +79,7 @@ def body_a_loop_follows_the_speeds_and_keeps_what_it_has_read(comm):
     assert restart.call_count == 1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("shares", ["auto", "3,1,3"])
 def body_drawn_batches(comm, shares):
     with slow_second_worker(), running(comm, split_batches=True, batch_shares=shares) as run:
@@ -105,6 +106,7 @@ def body_a_thread_keeps_equal_shares(comm):
     assert_same_weights(model.state_dict(), train(Alone(), network(), load(), epochs=1))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["fsdp", "ddp"])
 def body_a_distributed_model_takes_only_fixed_shares(comm, kind):
     wrap = sharded.fully_shard if kind == "fsdp" else nn.parallel.DistributedDataParallel

@@ -12,6 +12,7 @@ pytestmark = pytest.mark.slow
 test = bodies_test(ranks=(3,), seconds=90, others=())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("interface", ["fit", "loop"])
 def body_split_batches(comm, interface):
     first, second = (Script("OneCycleLR", epochs, interval="step") for epochs in (2, 4))
@@ -23,6 +24,7 @@ def body_split_batches(comm, interface):
     assert_close(weights, train_plainly(first, second))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("interface", ["fit", "loop"])
 def body_a_server_and_a_worker(comm, interface):
     first, second = Script("CosineAnnealingLR", 2), Script("CosineAnnealingLR", 4, lr=0.05)

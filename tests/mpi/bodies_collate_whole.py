@@ -160,6 +160,7 @@ def train_unprepared(run, loader, loss, split):
     return model.state_dict()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("form", ["list", "stream"])
 def body_three_images_of_three_channels_are_refused_with_a_way_that_works(comm, form):
     loader = DataLoader(Stream(IMAGES) if form == "stream" else IMAGES, 3, collate_fn=list_images)

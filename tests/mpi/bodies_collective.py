@@ -25,7 +25,7 @@ test = bodies_test(ranks=(5,), seconds=60, sampled=True)
 VECTORS = pytest.mark.parametrize("short", [shared_group.SHORT, 0], ids=["unsliced", "sliced"])
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", SAME)
 @VECTORS
 def body_m_workers_are_one_process(comm: MPI.Intracomm, name, short) -> None:
@@ -46,7 +46,7 @@ def deep() -> nn.Module:
     return nn.Sequential(nn.Linear(4, 5), nn.BatchNorm1d(5), nn.Tanh(), nn.Linear(5, 2))
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "algo", [allreduce(**PARTS), local(sync_every=3, post_local_from=1)], ids=["allreduce", "local"]
 )
@@ -62,7 +62,7 @@ def body_an_epoch_of_uneven_shares_ends_for_all(comm: MPI.Intracomm, algo, has_o
         assert [entry["samples"] for entry in run.history["epochs"]] == [rows, 2 * rows, 3 * rows]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "algo",
     [allreduce(**PARTS), local(outer_momentum=0.5), Algo(None, mode="local", loss="mse")],

@@ -16,6 +16,7 @@ from tests.support.scored import Size
 test = bodies_test(ranks=(3,), seconds=120, sampled=True)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("case", CASES)
 def body_each_rank_validates_a_third(comm, case):
     assert "validation ran on 3 of 3 ranks\n" in compare(comm, **CASES[case])
@@ -56,6 +57,7 @@ def body_by_default_a_hook_on_rank_0_collects_all_batches(comm):
     assert "share_validation=True" in printed
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("shares", [None, True])
 @pytest.mark.parametrize(
     ("val_batch", "expected", "shared_rows"),

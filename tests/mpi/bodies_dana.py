@@ -33,6 +33,7 @@ def check(comm, model, clip=None):
         assert classify(model.train(), batch) < classify(normalised(), batch)
 
 
+@pytest.mark.sampled(2)
 @TRANSPORTS
 def body_fit_trains_with_the_users_sgd(comm, transport):
     model = normalised()
@@ -40,6 +41,7 @@ def body_fit_trains_with_the_users_sgd(comm, transport):
     check(comm, model)
 
 
+@pytest.mark.sampled(2)
 @TRANSPORTS
 def body_a_loop_trains_with_its_sgd_and_its_clipping(comm, transport):
     model = normalised()

@@ -73,6 +73,7 @@ def fit(model, val_data=(X, Y), **options):
     return history, [text for text in warnings if "--val-batch" in text]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("kind", "shares", "small_rank"),
     [
@@ -120,6 +121,7 @@ def get_model():
 """
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("flags", ["--share-validation", "--val-data=val.h5", "--no-share-validation"])
 def body_the_test_after_a_training_is_scored_in_smaller_batches(comm, flags):
     with shared_folder(comm) as folder, chdir(folder):
@@ -148,6 +150,7 @@ def body_a_trial_is_validated_in_smaller_batches(comm):
     assert [trial["status"] for trial in search(lambda: Small(12), trials=2).trials] == ["done", "done"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["model", "function"])
 def body_a_search_goes_on_after_the_device_of_one_rank_has_broken(comm, kind):
     def use_device(*_):

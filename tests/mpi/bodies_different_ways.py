@@ -55,6 +55,7 @@ def body_one_host_gives_the_result_of_one_process(comm):
     check(comm, "only layer")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("compress", [None, "fp16"])
 def body_buckets_have_left_before_the_difference_shows(comm, compress):
     early = []
@@ -74,6 +75,7 @@ def body_buckets_have_left_before_the_difference_shows(comm, compress):
     assert len(early) == 3 and any(comm.allgather(any(early[:2])))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", ["last layer", "no second loss"])
 def body_starting_a_bucket_may_block(comm, way):
     with blocking_starts():

@@ -36,6 +36,7 @@ CASES = {name: PROGRAMS[name] for name in [*NAMES, "gather in a layer"]} | {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", list(CASES))
 def body_a_program_trains_as_in_a_plain_loop(comm, name):
     program = CASES[name]

@@ -91,6 +91,7 @@ MEANS_OVER_SAMPLES = {
 }
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("way", ["backward", "accumulate", "no_sync"])
 @pytest.mark.parametrize("name", ["equal terms", "unequal terms", "replay"])
 def body_several_cross_entropies_stay_a_mean_over_samples(comm, name, way):

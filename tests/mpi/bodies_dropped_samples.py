@@ -18,11 +18,13 @@ def check_loop(comm, loader):
     torch.testing.assert_close(weights, expected, rtol=1e-10, atol=1e-12)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("form", FORMS)
 def body_a_loop_weights_a_part_by_the_samples_that_are_left(comm, form):
     check_loop(comm, load(form))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{"is_stream": True}, {"num_workers": 1}], ids=["stream", "process"])
 def body_a_loop_counts_in_a_stream_and_in_a_loader_process(comm, options):
     check_loop(comm, load("time first", **options))

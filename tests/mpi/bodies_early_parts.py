@@ -96,6 +96,7 @@ def train_twice(comm, servers, make, algo=(), data=None, *, reason=(), **options
     return comm.bcast(counts, root=servers)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("servers", [1, 3])
 @pytest.mark.parametrize("model", ["Deep", "Tied", "Network"])
 def body_parts_leave_early_and_only_once(comm, servers, model):
@@ -132,6 +133,7 @@ def body_parts_arrive_while_the_backward_pass_lasts(comm):
     assert all(have_arrived)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("servers", [1, 3])
 @pytest.mark.parametrize("model", ["CheckpointedTwice", "LateHook", "Overflowing"])
 def body_parts_that_turn_out_wrong_are_withdrawn(comm, servers, model):
@@ -142,6 +144,7 @@ def body_a_gradient_that_changes_in_every_batch_stops_leaving_early(comm):
     assert train_twice(comm, 1, LateHook)["withdrawn"] == 3
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("servers", [1, 2])
 def body_a_batch_without_weight_replaces_what_has_left(comm, servers):
     labels = Y.copy()
@@ -158,7 +161,7 @@ def body_a_long_update_leaves_early_on_a_fast_link_too(comm):
     assert train_twice(comm, 1, partial(Deep, 1025), epochs=1, reason={"fast_link": 1})["early"]
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("servers", [1, 2])
 @pytest.mark.parametrize(
     ("algo", "options"),
@@ -176,7 +179,7 @@ def body_options_that_keep_the_gradient_keep_early_parts(comm, servers, algo, op
     assert not counts["withdrawn"]
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("servers", [1, 2])
 @pytest.mark.parametrize(
     ("algo", "options"),
@@ -195,6 +198,7 @@ def body_other_updates_leave_after_the_backward_pass(comm, servers, algo, option
     assert not train_twice(comm, servers, Deep, algo, **options)["early"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("servers", [1, 2])
 def body_a_run_of_several_workers_is_replayed_with_whole_messages(comm, servers):
     def run(**options):

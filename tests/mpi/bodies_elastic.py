@@ -46,6 +46,7 @@ def body_gem_equals_virtual(comm: MPI.Intracomm) -> None:
     equals_virtual(comm, mode="gem", sync_every=2, gem_variant="code")
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("options", [{"mode": "gem"}, {"mode": "easgd", "compress": "fp16", "synchronous": True}])
 def body_workers_that_pull_stop_early(comm: MPI.Intracomm, options) -> None:
     """Others' updates are still on their way then: nobody is told to stop twice."""

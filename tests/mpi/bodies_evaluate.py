@@ -56,6 +56,7 @@ FORMS = {
 }
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("micro_batch", [None, 7])
 @pytest.mark.parametrize("form", FORMS)
 def body_all_ranks_share_the_work_and_get_the_scores_of_one_process(comm, form, micro_batch):
@@ -184,6 +185,7 @@ def body_errors_reach_all_ranks_and_name_the_argument(comm):
         nnlo.evaluate(build(), (X, Y), metrics={"failing": Failing(F.mse_loss)}, comm=comm)
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("micro_batch", [None, 7])
 @pytest.mark.parametrize("activation", ["clone", "softmax", "log_softmax"])
 @pytest.mark.parametrize("form", ["arrays", "stream"])
@@ -241,6 +243,7 @@ def body_rank_and_size(comm):
     assert (nnlo.rank(), nnlo.size()) == (comm.rank, comm.size)
 
 
+@pytest.mark.sampled(1)
 def body_the_best_weights_are_on_every_rank_also_after_a_resume(comm):
     first, _ = worsening.fit(comm, 1)
     last, _ = worsening.fit(comm, 4)

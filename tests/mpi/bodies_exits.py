@@ -122,7 +122,7 @@ def assert_same_end(job, whole):
         assert values[0] == pytest.approx(values[1]), name
 
 
-@pytest.mark.sampled(10)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("split_batches", [False, True])
 @pytest.mark.parametrize(
     ("kind", "batches", "place", "every"),
@@ -256,6 +256,7 @@ def body_a_step_is_whole_once_all_optimizers_and_schedulers_have_stepped(comm, p
         assert bool(list_checkpoints(comm, folder)) == (place in ("fetched", "scheduler"))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("code", "state"), [(0, "done"), (1, "failed"), (85, "preempted")])
 def body_the_files_tell_how_the_script_has_exited(comm, code, state):
     with shared_folder(comm) as folder:
@@ -332,7 +333,7 @@ def body_an_exit_after_the_last_step_of_a_pass_leaves_the_next_job_no_empty_pass
     assert places[:2] == ["start", "fetched"]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("kind", "batches", "place"),
     [("whole", 0, "end"), ("whole", 3, "step"), ("cut", 1, "start"), ("cycled", 4, "fetched")],
@@ -366,7 +367,7 @@ def body_jobs_of_equally_many_steps_skip_no_batch(comm):
     assert count_samples(comm, *jobs) == dict.fromkeys(range(SAMPLES), EPOCHS)
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("place", ["step", "end"])
 @pytest.mark.parametrize("mode", ["local", "downpour", "easgd", "sign"])
 def body_other_modes_skip_no_batch(comm, mode, place):
@@ -387,7 +388,7 @@ def spoil(job, fault):
         job.model[0].bias.data += 1 if fault == "unequal" and job.run.worker else math.inf
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("place", ["step", "end"])
 @pytest.mark.parametrize("fault", ["inf", "buffer", "unequal"])
 def body_bad_weights_leave_the_earlier_checkpoint(comm, fault, place):
@@ -399,7 +400,7 @@ def body_bad_weights_leave_the_earlier_checkpoint(comm, fault, place):
     loops.assert_same(resumed.weights, Job(comm, "whole").weights)
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("worker", [0, -1])
 @pytest.mark.parametrize("place", ["fetched", "backward", "step"])
 @pytest.mark.parametrize("kind", ["whole", "steps"])

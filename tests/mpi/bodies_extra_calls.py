@@ -116,7 +116,7 @@ def count_calls(comm, train):
     return tuple(map(max, zip(*comm.allgather(extra), strict=True)))
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", list(FITS))
 def body_extra_calls_of_fit(comm, kind):
     options, expected = FITS[kind]
@@ -131,6 +131,7 @@ def body_extra_calls_of_fit(comm, kind):
     assert extra == expected, f"extra calls: {extra}"
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", list(LOOPS))
 def body_extra_calls_of_a_loop(comm, kind):
     options, expected = LOOPS[kind]

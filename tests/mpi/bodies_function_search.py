@@ -55,6 +55,7 @@ def body_each_trial_is_a_distributed_training_also_after_an_earlier_run(comm):
         assert value == pytest.approx(score(model), abs=1e-6)
 
 
+@pytest.mark.sweep
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", ["allreduce", "local", "dsgd"])
 @pytest.mark.parametrize("transport", ["auto", "mpi"])

@@ -55,6 +55,7 @@ class Wide(nn.Sequential):
         return super().forward(x)[:, :, None] * torch.linspace(0, 1, 20_000, dtype=x.dtype)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("transport", ["auto", "mpi"])
 def body_outputs_of_several_mib_are_gathered(comm, transport):
     def loss(output, labels):
@@ -66,6 +67,7 @@ def body_outputs_of_several_mib_are_gathered(comm, transport):
     assert_same_model(model, plain)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("batch", [10, "all"])
 def body_a_run_of_one_process_is_resumed_on_all(comm, batch):
     model, plain = build(), build()
@@ -80,6 +82,7 @@ def body_a_run_of_one_process_is_resumed_on_all(comm, batch):
     assert_same_model(model, plain)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("transport", ["auto", "mpi"])
 @pytest.mark.parametrize("name", list(unjoinable.CASES))
 def body_a_later_batch_that_cannot_be_joined_is_computed_whole(comm, name, transport):

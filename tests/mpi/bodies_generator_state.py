@@ -37,7 +37,7 @@ def gather(comm, texts):
     return [text for own in comm.allgather(texts) for text in own]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", [name for name in NAMES if name not in IN_PLACE])
 def body_split_batches_give_the_weights_of_one_process(comm: MPI.Intracomm, kind) -> None:
     expected = train(alone(), KINDS[kind](), **SPLIT)
@@ -47,6 +47,7 @@ def body_split_batches_give_the_weights_of_one_process(comm: MPI.Intracomm, kind
     assert texts == []
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", IN_PLACE)
 def body_an_own_list_gives_the_weights_of_one_process_with_the_same_options(comm: MPI.Intracomm, kind) -> None:
     with shared_folder(comm) as folder, record_warnings() as texts:
@@ -62,7 +63,7 @@ def body_passes_that_only_rank_0_makes_over_an_own_list_are_named(comm: MPI.Intr
     assert ["shuffle a copy of any list" in text for text in gather(comm, texts)] == [True]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", kinds.RESUMABLE)
 @pytest.mark.parametrize("mode", list(MODES))
 @pytest.mark.parametrize("samples", [2 * SAMPLES, 2 * SAMPLES + 24])

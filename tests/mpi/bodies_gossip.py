@@ -58,6 +58,7 @@ def body_nodes_equal_virtual(comm: MPI.Intracomm, transport: str, options) -> No
             assert (one["nodes"], one["consensus"]) == (other["nodes"], other["consensus"])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("transport", ["auto", "mpi"])
 def body_long_messages_and_checkpoints(comm: MPI.Intracomm, transport) -> None:
     """Weights that are not sent eagerly, and states of several chunks, travel while the nodes go on."""
@@ -78,6 +79,7 @@ def body_long_messages_and_checkpoints(comm: MPI.Intracomm, transport) -> None:
             assert resumed is not None and same_bits(real.state, resumed.state)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("split", ["label", "dirichlet:alpha=0.3"])
 def body_parts_that_differ(comm: MPI.Intracomm, split) -> None:
     """Nodes with whole classes each, one of which has more samples than the others."""

@@ -53,6 +53,7 @@ def train(comm, backend, data, validation=None, **options):
     return model.weight.detach()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("processes", [0, 1])
 @pytest.mark.parametrize("has_set_epoch", [False, True])
 def body_a_stream_that_counts_its_passes_keeps_its_order_also_after_a_resume(comm, has_set_epoch, processes):
@@ -80,6 +81,7 @@ class CountingShards(CountingStream):
         return iter(samples[dist.get_rank() :: dist.get_world_size()] if dist.is_initialized() else samples)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("processes", [0, 1])
 def body_a_stream_that_counts_its_passes_may_shard_itself_by_the_group(comm, processes):
     loader = DataLoader(CountingShards(), 6, num_workers=processes)
@@ -99,6 +101,7 @@ class StreamForOneNode(IterableDataset):
         return zip(X, Y, strict=True)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("processes", [0, 1])
 @pytest.mark.parametrize("name", ["training", "validation"])
 def body_a_stream_that_fails_in_the_group_is_refused_with_the_cures(comm, name, processes):

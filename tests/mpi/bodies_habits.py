@@ -9,7 +9,7 @@ from tests.support.habits.checks import judge
 test = bodies_test(ranks=(3,), seconds=90, others=())
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", covering_seeds())
 def body_a_composed_loop(comm, seed):
     case = draw_case(seed)

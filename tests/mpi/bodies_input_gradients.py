@@ -12,11 +12,13 @@ from tests.support.input_gradients import BATCH, PATHS, SOURCES, cut, draw, netw
 test = bodies_test(ranks=(1, 3), seconds=60, others=())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("path", list(PATHS))
 def body_a_step_takes_derivatives_by_its_inputs(comm, path):
     PATHS[path](comm)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("source", ["tensors", "samples"])
 @pytest.mark.parametrize("is_leaf", [True, False])
 def body_learnt_inputs_get_the_gradient_of_a_plain_loop(comm, source, is_leaf):
@@ -35,6 +37,7 @@ def body_learnt_inputs_get_the_gradient_of_a_plain_loop(comm, source, is_leaf):
     torch.testing.assert_close(sum(comm.allgather(leaf.grad)) / comm.size, expected.grad)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("has_gradient", [False, True])
 def body_a_learnt_tensor_outside_the_model_gets_the_gradient_of_a_plain_loop(comm, has_gradient):
     def train(fit):
@@ -58,6 +61,7 @@ def body_a_learnt_tensor_outside_the_model_gets_the_gradient_of_a_plain_loop(com
     torch.testing.assert_close(sum(comm.allgather(train(fit_on_ranks))) / comm.size, train(fit_plainly))
 
 
+@pytest.mark.sampled(1)
 def body_inputs_train_although_their_graph_is_freed(comm):
     _, x, u = draw(is_leaf=False)
     x.sum().backward()
@@ -88,6 +92,7 @@ def penalise_slope(model, batch):
     return (slope - measured).square().mean() + model(x).square().mean()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_leaf", [True, False])
 @pytest.mark.parametrize("options", [{}, {"micro_batch": 5}], ids=["whole", "micro-batches"])
 def body_a_reused_batch_has_the_gradient_of_this_step(comm, options, is_leaf):
@@ -105,6 +110,7 @@ def body_a_reused_batch_has_the_gradient_of_this_step(comm, options, is_leaf):
     torch.testing.assert_close(model.state_dict(), plain.state_dict())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("is_leaf", [True, False])
 @pytest.mark.parametrize(
     "options", [{}, {"micro_batch": 5}, {"sync_every": 2}], ids=["whole", "micro-batches", "accumulation"]

@@ -23,12 +23,13 @@ from tests.support.keras_terms import check_added_term, gathered_sparsity, gathe
 test = bodies_test(ranks=(2,), seconds=300, others=())
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("make", CASES)
 def body_the_table_with_a_master(comm: Any, make) -> None:
     check_against_keras(make, comm=comm)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("make", [two_outputs, callbacks_that_change_things])
 def body_the_worker_has_the_optimizer(comm: Any, make) -> None:
     check_against_keras(make, comm=comm, mode="allreduce")
@@ -83,6 +84,7 @@ def body_split_batches_give_the_weights_of_keras(comm: Any, form) -> None:
         np.testing.assert_allclose(weights, expected, atol=1e-5)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("make", NORM_MODELS)
 def body_batch_normalization_sees_the_global_batch(comm: Any, make) -> None:
     check_batch_normalization(NORM_MODELS[make], comm)

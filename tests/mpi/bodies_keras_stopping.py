@@ -28,6 +28,7 @@ def make_callbacks():
     ]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("ranks", "rule"), [(1, "nnlo"), (3, "nnlo"), (3, "keras")])
 def body_a_resumed_run_validates_and_stops_as_in_keras(comm, ranks, rule):
     if ranks == 1:

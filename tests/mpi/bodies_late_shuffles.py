@@ -100,6 +100,7 @@ def check_training(comm, data, mode):
     assert any(comm.allgather(data.passes.get(1) != data.passes.get(2)))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", list(MODES))
 def body_a_shuffle_after_a_pass_that_is_not_probed(comm: MPI.Intracomm, mode) -> None:
     check_training(comm, CountedShuffler("numpy", "after"), mode)
@@ -113,7 +114,7 @@ def body_set_epoch_shuffles_as_often_on_a_rank_0_that_trains(comm: MPI.Intracomm
     check_training(comm, Shuffler("python in place", "set_epoch"), "split")
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", list(MODES))
 @pytest.mark.parametrize("shuffle", list(SHUFFLES))
 @pytest.mark.parametrize("moment", MOMENTS)
@@ -122,6 +123,7 @@ def body_any_draw_gives_all_workers_one_order(comm: MPI.Intracomm, mode, shuffle
     check_training(comm, (CountedShuffler if counts else Shuffler)(shuffle, moment), mode)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("mode", list(MODES))
 def body_orders_that_still_differ_are_named_once(comm: MPI.Intracomm, mode) -> None:
     with record_warnings() as texts:
@@ -149,6 +151,7 @@ class Uneven(CountedShuffler):
         return SAMPLES + BATCH
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", ["synchronous", "gossip"])
 def body_workers_that_resume_in_different_epochs_keep_one_order(comm: MPI.Intracomm, mode) -> None:
     options = {"files": [], "epochs": 6, **MODES[mode]}

@@ -12,6 +12,7 @@ def body_lightning_counts(comm):
     assert fit_recording(epochs=2, split_batches=True, comm=comm)[-6:] == [(step // 3, step) for step in range(6)]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("splits", [True, False])
 def body_lightning_numbers_the_ranks_that_train(comm, splits):
     def read(model):

@@ -29,6 +29,7 @@ def fit(comm, model, epochs, **options):
     return model
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("layout", list(LAYOUTS))
 def body_a_resumed_fit_runs_the_hooks_with_the_saved_weights(comm, layout):
     with shared_folder(comm) as folder:
@@ -41,6 +42,7 @@ def body_a_resumed_fit_runs_the_hooks_with_the_saved_weights(comm, layout):
     assert_close(torch.tensor(extended.loaded), first[0].weight_orig[None])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("layout", ["peers", "server", "easgd"])
 def body_a_quantiser_goes_on_estimating_as_in_an_unbroken_run(comm, layout):
     """Its load hook would end the estimation, but the checkpoint has its count of steps."""
@@ -75,6 +77,7 @@ def body_a_finished_run_has_its_changing_buffers_on_all_ranks(comm):
         assert_close(fit(comm, Forgetting(), 1, **options).mean, first.mean)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("build", [calibrated, quantised, RebuildingNorm])
 def body_a_resumed_loop_is_the_unbroken_one(comm, build):
     def train(epochs, **options):

@@ -25,6 +25,7 @@ def make_loader(holder, seed):
     return Doubling(SAMPLES, 6, sampler=SubsetRandomSampler(range(len(X)), generator))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("holder", ["loader", "sampler"])
 @pytest.mark.parametrize(
     "options", [{"split_batches": True}, {"mode": "allreduce"}, {"synchronous": True}], ids=["split", "turns", "server"]

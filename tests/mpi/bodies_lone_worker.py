@@ -5,6 +5,7 @@ import tempfile
 import time
 from pathlib import Path
 
+import pytest
 import torch
 
 import nnlo
@@ -13,6 +14,7 @@ from tests.mpi.bodies import bodies_test
 test = bodies_test(ranks=(2,), seconds=60)
 
 
+@pytest.mark.sampled(1)
 def body_it_saves_checkpoints_within_an_epoch(comm):
     def step(model, batch):
         if not list(Path(folder).glob("0*")):  # so the epoch lasts long enough, but only if it has to

@@ -44,6 +44,7 @@ def body_a_list_outgrows_any_message(comm, mode):
     assert [entry["parts"] for entry in history["epochs"]] == pytest.approx([0, 1, 2])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", ["split", "server"])
 def body_metrics_are_read_and_reset(comm, mode):
     import torchmetrics

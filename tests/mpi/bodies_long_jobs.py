@@ -110,6 +110,7 @@ def call_and_drop(call, comm):
     return is_freed
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", CALLS)
 def body_a_finished_run_frees_what_it_held(comm, name):
     from mpi4py import MPI

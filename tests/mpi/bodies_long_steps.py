@@ -14,6 +14,7 @@ test = bodies_test(ranks=(3,), seconds=60, sampled=True)
 WAYS = {"fit": fit, "own optimizer": fit_with_own_optimizer, "loop": train_in_a_loop}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("way", "mode"),
     [("fit", "allreduce"), ("own optimizer", "allreduce"), ("own optimizer", "easgd"), ("loop", "local")],

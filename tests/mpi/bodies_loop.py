@@ -24,6 +24,7 @@ from tests.support.rank_files import shared_folder
 test = bodies_test(ranks=(3,), seconds=120, sampled=True)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("mode", "options"), [("allreduce", {}), ("dsgd", {}), ("downpour", {}), ("downpour", {"transport": "mpi"})]
 )
@@ -33,6 +34,7 @@ def body_log_every(comm, mode, options):
         step_logs.assert_numbers_of_loop(history, is_synchronous=mode != "downpour")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{}, {"hogwild": True}, {"mode": "allreduce", "master_trains": True}])
 def body_fit_logs_every_few_steps(comm, options):
     updates = step_logs.Updates()
@@ -41,7 +43,7 @@ def body_fit_logs_every_few_steps(comm, options):
         step_logs.assert_means_of_updates(history, updates.seen)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("samples", "drop_last"), [(40, False), (37, False), (13, False), (43, True)])
 def body_every_sample_counts_once(comm, samples, drop_last):
     seen = []
@@ -178,7 +180,7 @@ SCRIPTS = {
 }
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", SCRIPTS)
 def body_allreduce_is_one_process(comm, name):
     script = SCRIPTS[name]
@@ -187,7 +189,7 @@ def body_allreduce_is_one_process(comm, name):
         assert_close(script(run, batches(2, 26)), expected)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "options",
     [
@@ -213,6 +215,7 @@ SAMPLERS = {
 }
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("sampler", list(SAMPLERS))
 def body_nodes_with_unequal_parts_follow_a_sampler_as_in_fit(comm, sampler):
     model = network()
@@ -233,7 +236,7 @@ def body_nodes_with_unequal_parts_follow_a_sampler_as_in_fit(comm, sampler):
 MODES = ("allreduce", "local", "dsgd", "downpour", "easgd")
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", MODES)
 def body_evaluation_and_early_stopping(comm, mode):
     with running(comm, mode=mode, early_stopping="val_loss,<,1") as run:
@@ -263,7 +266,7 @@ def body_evaluation_and_early_stopping(comm, mode):
         assert loops.classify(model, loops.dataset(23)[:]).item() == pytest.approx(losses[1], abs=1e-5)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize(("stop", "everyone"), [("epoch", True), ("epoch", False), ("all", False)])
 def body_leaving_early(comm, mode, stop, everyone):
@@ -284,6 +287,7 @@ def body_leaving_early(comm, mode, stop, everyone):
         assert_alike_on_all(run, model.state_dict())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", ["allreduce", "local", "downpour"])
 def body_counting_steps(comm, mode):
     with running(comm, mode=mode) as run:
@@ -315,6 +319,7 @@ class Stream(IterableDataset):
         return iter(loops.dataset(22))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("mode", ["allreduce", "local", "downpour"])
 def body_a_stream(comm, mode):
     seen = []

@@ -33,7 +33,7 @@ def train(run, model, step, epochs=None, splits=False, every=1):
     return losses
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", STEPS)
 def body_a_step_gives_the_weights_and_numbers_of_the_whole_batch(comm, name):
     plain, model = Network(), Network()
@@ -47,7 +47,7 @@ def body_a_step_gives_the_weights_and_numbers_of_the_whole_batch(comm, name):
     assert not texts
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", ["one rank", "range", "split", "buckets", "one micro-batch on some", "no option"])
 @pytest.mark.parametrize("name", ["masked", "branched", "gathered"])
 def body_other_loops_do_too(comm, name, way):
@@ -131,6 +131,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("text", REFUSED)
 def body_what_cannot_be_exact_is_refused(comm, text):
     model = Network()

@@ -59,6 +59,7 @@ def body_prepare_gives_all_workers_the_weights_of_the_first(comm):
     assert_same(prepared, network_of(0).state_dict())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", ["allreduce", "downpour"])
 def body_the_process_is_left_as_it_was(comm, mode):
     model = network()

@@ -57,6 +57,7 @@ def body_all_models_end_as_in_a_plain_loop(comm, restores):
         assert_close(final, expected[-1 if restores is False else BEST])
 
 
+@pytest.mark.sweep
 def body_a_finished_run_has_its_best_and_goes_on_from_its_last_weights(comm):
     expected, _ = train_with_average(Alone(), 6)
     with shared_folder(comm) as folder:
@@ -68,6 +69,7 @@ def body_a_finished_run_has_its_best_and_goes_on_from_its_last_weights(comm):
                 assert_close(final, expected[best])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", ["allreduce", "local", "dsgd", "downpour", "easgd"])
 def body_the_validated_weights_are_in_the_model_and_its_file(comm, mode):
     with shared_folder(comm) as folder:
@@ -89,6 +91,7 @@ def body_the_validated_weights_are_in_the_model_and_its_file(comm, mode):
                 assert_same(torch.load(path), states[BEST])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", ["allreduce", "local", "easgd"])
 def body_steps_end_with_the_best_validation(comm, mode):
     with running(comm, mode=mode, restore_best_weights=True) as run:
@@ -131,6 +134,7 @@ def body_a_loop_that_validates_first_has_the_best_weights_of_a_plain_loop(comm):
         assert_close(model.state_dict(), expected[BEST])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", ["allreduce", "local", "dsgd", "downpour", "easgd"])
 def body_a_loop_that_validates_first_ends_with_the_scored_weights(comm, mode):
     options = {"mode": mode, "restore_best_weights": True, "save_best": "val_loss"}

@@ -81,7 +81,7 @@ CHANGES = {
 }
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("fixed", [False, True])
 @pytest.mark.parametrize("change", CHANGES)
 def body_what_the_loop_has_changed_is_kept(comm, change, fixed):
@@ -107,6 +107,7 @@ def body_a_loop_may_leave_out_samples(comm):
     compare(comm, lambda: [batches()], convert)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("micro_batch", [2, 8])
 def body_a_collate_fn_may_leave_out_samples_of_a_later_batch(comm, micro_batch):
     samples = [None if row in (15, 27) else (X[row], Y[row]) for row in range(28)]
@@ -181,14 +182,14 @@ def body_two_views_may_be_joined_for_a_mean(comm):
     assert ["takes each row for a sample" in text for text in texts] == [True] * (comm.rank == 0)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("case", EXACT)
 def body_a_collate_fn_trains_as_in_plain_torch(comm, case):
     collate, step = EXACT[case]
     assert not compare(comm.Split(comm.rank), lambda: [load(collate)], lambda batch: batch, step, 3)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("micro_batch", [2, 4])
 @pytest.mark.parametrize("case", FAILING_LATE)
 def body_all_workers_begin_again_if_a_function_fails_after_a_gather(comm, case, micro_batch):
@@ -243,6 +244,7 @@ def body_each_function_gets_the_micro_batches_that_it_needs(comm, other):
         assert_exact(train_in_turn(run), train_in_turn(Alone()))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("wrap", ["ddp", "fsdp"])
 def body_distributed_models_begin_again_on_all_workers(comm, wrap):
     """Only one worker's part has several micro-batches."""
@@ -308,7 +310,7 @@ def with_meters(name):
     return step
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("micro_batch", [1, 2, 5, None])
 @pytest.mark.parametrize("name", ["mean", "masked", "gathered"])
 def body_the_dict_is_that_of_the_global_batch(comm, name, micro_batch):

@@ -75,7 +75,7 @@ def train_and_validate(run, gather, model, samples=SAMPLES, prepares_validation=
     return model.state_dict(), printed
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("function", ["run.gather", "nnlo.gather"])
 @pytest.mark.parametrize("case", ["usual", "unprepared validation", "one short batch", "prefetcher"])
 def body_the_line_gives_every_worker_the_numbers_of_one_process(comm, function, case):
@@ -105,6 +105,7 @@ def body_an_evaluation_may_fetch_all_batches_before_its_first_call(comm, splits)
             assert torch.cat([run.gather(rows) for rows in one_ahead(loader)]).tolist() == list(range(samples))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("together", [False, True])
 def body_own_rows_against_all_find_their_place_on_a_padding_worker(comm, together):
     def script(run):
@@ -127,6 +128,7 @@ class Centred(nn.Module):
         return x - nnlo.gather(x).mean(0)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("compiles", [False, True])
 def body_a_forward_pass_may_gather(comm, compiles):
     def script(run):
@@ -235,7 +237,7 @@ def add_losses(run, model, every=1, whole_weights=nn.Module.state_dict):
     return dict(whole_weights(model)), total / SAMPLES if is_plain else run.finish()["epochs"][0]["loss"]
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("every", [1, 2])
 @pytest.mark.parametrize("wrap", ["nothing", "buckets", "ddp", "fsdp"])
 def body_summed_losses_are_added(comm, wrap, every):

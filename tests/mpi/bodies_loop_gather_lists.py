@@ -43,6 +43,7 @@ def train_detector(run, gather, layer=nn.Identity, as_dicts=True, accumulates=Fa
         return model.state_dict(), [compute_loss(batch) for batch in val_loader]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("case", ["dicts", "tensors", "BatchNorm", "micro-batches"])
 def body_a_detector_gets_the_numbers_of_one_process(comm, case):
     plain_layer, layer = (nn.BatchNorm1d, nn.SyncBatchNorm) if case == "BatchNorm" else (nn.Identity, nn.Identity)
@@ -55,7 +56,7 @@ def body_a_detector_gets_the_numbers_of_one_process(comm, case):
     assert not [text for text in warnings if "PerSample" in text]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", list(range(6)))
 def body_random_batches_come_back_with_their_gradients(comm, seed):
     def make_batches(samples, weight):

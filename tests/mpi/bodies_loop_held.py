@@ -54,6 +54,7 @@ def loss_of(output, y):
 # Padding.
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", ["in turn", "backwards", "forward passes first", "one loss"])
 def body_a_group_may_end_with_a_padding_batch(comm, way):
     def script(run):
@@ -152,7 +153,7 @@ def body_a_drawn_part_lasts_through_the_steps_of_two_optimizers(comm):
 # Whole batches.
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", ["no_grad", "eval", "eval in a pass", "eval after split"])
 def body_a_validation_on_whole_batches_is_not_joined(comm, way):
     def script(run):
@@ -249,6 +250,7 @@ class Centred(nn.Module):
         return x - nnlo.gather(x).square().mean(0)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("epochs", ["run.epochs", "range"])
 def body_a_gradient_penalty_passes_through_a_model_that_gathers(comm, epochs):
     def script(run):
@@ -265,7 +267,7 @@ def body_a_gradient_penalty_passes_through_a_model_that_gathers(comm, epochs):
     compare(comm, script)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", list(OWN_ROWS))
 def body_a_derivative_of_own_rows_is_exact(comm, way):
     def loss(model, batch):
@@ -280,7 +282,7 @@ def body_a_derivative_of_own_rows_is_exact(comm, way):
     compare(comm, script)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", [*UNCERTAIN, "forward mode"])
 def body_a_derivative_that_may_be_right_gets_no_warning(comm, way):
     def loss(model, batch):

@@ -49,6 +49,7 @@ def body_the_table_of_models(comm, name):
     assert_close(state, expected)
 
 
+@pytest.mark.sweep
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["causal_lm", "lora"])
 def body_language_models(comm, name):

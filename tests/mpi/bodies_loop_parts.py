@@ -102,6 +102,7 @@ def gather(*pair):
     return nnlo.gather(pair)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", UNCOMBINED)
 @pytest.mark.parametrize("mode", ["split", "allreduce"])
 def body_an_uncombined_score_is_refused_when_the_loop_trains_on(comm, name, mode):
@@ -110,6 +111,7 @@ def body_an_uncombined_score_is_refused_when_the_loop_trains_on(comm, name, mode
         assert_refused(comm, work, r"only its shard.*run\.barrier", mode=mode)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", COMBINED)
 def body_a_combined_score_is_neither_refused_nor_warned_of(comm, name):
     with warnings_of_nnlo() as texts, running(comm, mode="split") as run:
@@ -202,12 +204,14 @@ OF_THE_WHOLE = {
 }
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", OF_A_PART)
 def body_numbers_of_a_part_do_not_weight_a_loss(comm, name):
     criterion, advice = OF_A_PART[name]
     assert_refused(comm, partial(train_heads, criterion=criterion), advice)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", OF_THE_WHOLE)
 def body_other_weights_are_exact(comm, name):
     assert_as_plain(comm, partial(train_heads, criterion=OF_THE_WHOLE[name]))
@@ -235,6 +239,7 @@ def accumulate(run, criterion):
     return model.state_dict()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("size", [2, 8])
 @pytest.mark.parametrize("name", ["indexing", "ignored labels", "hidden mask"])
 def body_a_second_divisor_is_refused_under_accumulate(comm, name, size):
@@ -285,6 +290,7 @@ def body_a_batch_norm_with_its_own_statistics_is_refused(comm):
     assert not texts
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("rows", "width"), [(30, 1), (30, 4), (20_000, 16)])
 def body_sparse_adam_moves_the_rows_whose_gradient_is_zero(comm, rows, width):
     pairs = torch.randint(30, (44, 2), generator=torch.Generator().manual_seed(0))

@@ -96,6 +96,7 @@ def replay_outside():
     return {place: draw() for place in [*itertools.product(range(EPOCHS), ("before", "after")), "end"]}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", WAYS)
 def body_only_a_part_has_numbers_of_its_own(comm, way):
     with running(comm.Split(comm.rank), split_batches=True) as run:
@@ -210,6 +211,7 @@ def mixed_loss(model, batch):
     return F.cross_entropy(model(batch[0]), nnlo.gather(batch[1]))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("call", ["loop", "fit"])
 def body_draws_in_a_model_give_the_weights_of_one_process(comm, call):
     def train(comm, model):

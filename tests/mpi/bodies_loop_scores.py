@@ -116,6 +116,7 @@ def check_own_results(model):
     check_results(model, (X, Y), compute_outputs(model))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("options", "form"),
     [
@@ -143,6 +144,7 @@ def body_rank_0_still_answers_a_worker_that_has_not_come_to_the_call(comm):
     check_training(comm, lambda model: nnlo.evaluate(model, SAMPLES), ("epoch",), mode="dsgd")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_named", [False, True])
 def body_workers_score_alone_beside_a_server(comm, is_named):
     def look(model):
@@ -173,6 +175,7 @@ def body_a_communicator_of_the_workers_shares_the_call(comm):
     workers.Free()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_stream", [False, True])
 def body_a_worker_scores_alone_at_a_batch_that_others_lack(comm, is_stream):
     samples = Stream() if is_stream else SAMPLES

@@ -29,7 +29,7 @@ from tests.support.rank_files import shared_folder
 test = bodies_test(ranks=(5,), seconds=90, others=())
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", covering_seeds(splits=True))
 def body_a_composed_loop(comm, seed):
     case = draw_case(seed, splits=True)
@@ -147,6 +147,7 @@ def body_slices_of_a_tensor_with_a_short_last_batch(comm):
     assert_close(model.state_dict(), train(Alone(), network(), batches(14), epochs=1))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("short", [2, 7])
 def body_a_short_batch_may_be_drawn_first(comm, short):
     data = [loops.dataset()[rows] for rows in (slice(short), slice(10, 30))]
@@ -159,6 +160,7 @@ def body_a_short_batch_may_be_drawn_first(comm, short):
     assert_close(model.state_dict(), train(Alone(), network(), data, epochs=1))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("size", [1, 4])
 def body_workers_rest_if_a_batch_has_fewer_samples(comm, size):
     loader = DataLoader(loops.dataset(12), size)
@@ -204,6 +206,7 @@ def body_a_shuffle_with_global_random_numbers_is_explained(comm):
         train(run, network(), DataLoader(stream, 45), each_step=lambda _: random.shuffle(stream.items))
 
 
+@pytest.mark.sweep
 def body_groups_of_unequal_parts_resume(comm):
     loader = batches(11, 9 * 11 + 3)
     with shared_folder(comm) as folder:
@@ -244,6 +247,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("text", REFUSED)
 def body_what_cannot_be_split_is_refused(comm, text):
     with running(comm, split_batches=True) as run, pytest.raises(OptionsError, match=text) as refusal:

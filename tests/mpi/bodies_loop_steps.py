@@ -84,7 +84,7 @@ def body_a_mean_within_unequal_shares_is_refused(comm):
         train(run, network(), batches(4, 40), each_step=lambda batch: run.mean(1.0))
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("transport", ["auto", "mpi"])
 @pytest.mark.parametrize("processes", [0, 1])
 def body_a_fast_worker_takes_more_batches(comm, transport, processes):
@@ -205,6 +205,7 @@ def body_buckets_leave_during_the_backward_pass(comm, options):
         assert_close(train(run, network(), batches(2, 26), loss=loss_in_two_parts), expected)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{}, {"transport": "mpi"}, {"collective_backend": "torch"}])
 def body_buckets_of_16_bits_give_the_result_of_the_whole(comm, options):
     model = network(nn.Linear(8, 70), nn.Linear(70, 8))
@@ -364,6 +365,7 @@ RESIZED_LOADERS = {
 }
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", RESIZED_LOADERS)
 def body_the_batch_size_may_follow_the_number_of_workers(comm, name):
     seen = []
@@ -425,6 +427,7 @@ def body_the_batch_index_fits_another_number_of_workers(comm):
     assert last + 1 == len(loader) == 5
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "options",
     [{"compress": "fp16"}, {"compress": "fp16", "bucket_mib": 1e-4}, {"compress": "topk:ratio=0.1"}],
@@ -586,6 +589,7 @@ DRAWS_OF_SOME_WORKERS = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", DRAWS_OF_SOME_WORKERS)
 def body_the_workers_keep_one_order(comm, name):
     generator = torch.Generator()

@@ -63,6 +63,7 @@ def body_each_term_of_a_loop_is_exact(comm):
         assert_loop_as_plain(comm, criterion, name)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("size", [3, 4, BATCH])
 def body_a_mean_over_all_samples_stays_one_with_gaps_and_single_samples(comm, size):
     lists = {name: ALONE[name] for name in ("a term for each sample", "a stack of each sample's mean")}
@@ -92,6 +93,7 @@ def body_samples_with_as_many_rows_as_a_part_has_samples_stay_samples(comm):
     assert_loop_as_plain(comm, lambda v: average_samples(v, make_tokens(v).flatten(0, 1).split(3)), "split", size=9)
 
 
+@pytest.mark.sweep
 def body_random_sums_in_a_loop(comm):
     for seed in range(100, 140):
         criterion, names = draw_sum(seed)
@@ -120,6 +122,7 @@ def assert_refused(comm, work, advice):
         work(run)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("name", NONLINEAR)
 def body_a_nonlinear_form_is_refused_before_its_first_step(comm, name):
     model = Heads()
@@ -127,6 +130,7 @@ def body_a_nonlinear_form_is_refused_before_its_first_step(comm, name):
     assert torch.equal(as_vector(model), as_vector(Heads()))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", IN_DOUBT)
 def body_a_step_in_doubt_is_refused(comm, name):
     for make in (make_loader, make_sparse_loader):
@@ -223,6 +227,7 @@ def body_one_loss_over_zipped_loaders(comm):
     assert_refused(comm, lambda run: train_zipped(run, unread), "batch=")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("habit", ["scaler", "closure", "kept graph"])
 def body_several_terms_are_scaled_or_differentiated_again(comm, habit):
     def work(run):

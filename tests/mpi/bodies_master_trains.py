@@ -72,7 +72,7 @@ def on_two_ranks(comm, **options):
     return comm.bcast(result)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", SETTINGS)
 def body_the_bits_are_those_of_one_rank_more(comm: MPI.Intracomm, options) -> None:
     weights, losses = fit(comm, **options)
@@ -113,6 +113,7 @@ def body_rank_zero_validates_the_memory_that_it_trains(comm: MPI.Intracomm) -> N
     assert comm.bcast(addresses.get(False) == addresses[True])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("transport", ["auto", "mpi"])
 def body_long_vectors_travel_in_pieces(comm: MPI.Intracomm, transport) -> None:
     def wide_layers(inputs, outputs):
@@ -162,6 +163,7 @@ def body_errors_of_the_set_up_name_the_launchers_ranks(comm: MPI.Intracomm, mast
     backwards.Free()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", ["allreduce", "downpour"])
 def body_warnings_of_all_ranks_outlast_a_resume(comm: MPI.Intracomm, mode: str) -> None:
     steps = []

@@ -77,7 +77,7 @@ def warm_up() -> None:
     gc.collect()
 
 
-@pytest.mark.sampled(39)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("row", ROWS, ids=[row.id for row in ROWS])
 def body_every_mode_trains(comm: MPI.Intracomm, row) -> None:
     """And frees the memory that ranks share, which is an open file each. Synchronous ones equal the virtual clock.

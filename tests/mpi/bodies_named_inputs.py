@@ -67,6 +67,7 @@ def list_results(comm, model, cls, options):
     return [history["epochs"][-1]["val_loss"], score, *model.linear.weight.flatten().tolist()]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("model", "case"), [("values", "val_data"), ("keywords", "split"), ("values", "micro")])
 def body_a_dict_trains_and_scores_as_a_list(comm, model, case):
     def choose_options(cls):

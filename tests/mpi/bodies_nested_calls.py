@@ -58,7 +58,7 @@ def train(**options):
     return model.state_dict()
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("callback", [Score, Sharpness, Probe], ids=["predict", "landscape", "fit"])
 def body_a_call_in_a_callback_leaves_the_training_alone(comm, callback) -> None:
     torch.testing.assert_close(train(step=step, callbacks=[callback()]), train(step=step), rtol=0, atol=0)

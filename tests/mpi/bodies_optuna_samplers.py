@@ -44,6 +44,7 @@ def body_a_search_of_a_function_resumes_with_the_points_of_optuna(comm, name):
     assert [trial["lr"] for trial in result.trials] == search_by_optuna(name, objective, TRIALS)
 
 
+@pytest.mark.sampled(1)
 def body_a_search_of_fit_resumes_with_the_points_of_optuna(comm):
     data = torch.ones(8, 2), torch.ones(8, 1)
     with shared_folder(comm) as folder:

@@ -123,7 +123,7 @@ def watch_buckets(case):
         yield requests
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", ["fit", "loop"])
 @pytest.mark.parametrize("case", list(CASES))
 def body_buckets_arrive_within_a_backward_pass_that_communicates(comm, case, way):

@@ -60,7 +60,7 @@ def fit(comm, model, data, *val_data, **options):
     return nnlo.fit(model, data, *val_data, comm=comm, verbose=False, **options)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", list(GENERATORS))
 def body_a_held_generator_gives_the_weights_of_plain_torch(comm: MPI.Intracomm, kind) -> None:
     make, permute = GENERATORS[kind]

@@ -120,11 +120,13 @@ def check_training(comm, kind, **options):
     torch.testing.assert_close(train(comm, kind, check_scores, **options), expected, rtol=0, atol=0)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", list(LOADERS))
 def body_each_sample_counts_once(comm, kind):
     check_training(comm, kind)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["distributed", "generator", "stream"])
 def body_split_batches(comm, kind):
     check_training(comm, kind, split_batches=True)

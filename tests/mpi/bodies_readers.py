@@ -47,6 +47,7 @@ def train_by_fit(comm, loader, **options):
     return model.state_dict()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("way", "cure"), [("fit", "whole"), ("loop", "whole"), ("fit", "fixed")])
 def body_a_random_collate_fn_is_cured(comm, way, cure):
     training = train_by_fit if way == "fit" else train_in_loop

@@ -27,7 +27,7 @@ def gather(comm, texts):
     return [text for own in comm.allgather(texts) for text in own]
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["Stateful", "Positioned", "make_sampled"])
 @pytest.mark.parametrize("mode", list(MODES))
 @pytest.mark.parametrize("samples", [WITHIN_EPOCH, 2 * SAMPLES, 12])
@@ -41,6 +41,7 @@ def body_a_resumed_run_equals_the_unbroken_one(comm: MPI.Intracomm, kind, mode, 
         assert torch.equal(weights, expected)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("grows", [True, False])
 def body_another_number_of_ranks_takes_over_the_state(comm: MPI.Intracomm, grows) -> None:
     from mpi4py import MPI
@@ -57,7 +58,7 @@ def body_another_number_of_ranks_takes_over_the_state(comm: MPI.Intracomm, grows
             assert texts == []
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["Counting", "make_unseeded"])
 @pytest.mark.parametrize("mode", list(MODES))
 def body_another_order_gets_one_warning(comm: MPI.Intracomm, kind, mode) -> None:

@@ -44,7 +44,7 @@ IN_ROUNDS = {
 }
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("transport", ["mpi", "auto"])
 @pytest.mark.parametrize("name", list(OPTIONS))
 def body_fit_follows_the_batches(comm, name, transport):
@@ -58,6 +58,7 @@ def body_fit_follows_the_batches(comm, name, transport):
     assert_same_statistics(model, feed_in_order(Norms(), x, order))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", list(IN_ROUNDS))
 def body_fit_follows_the_batches_of_a_round(comm, name):
     """The last round lacks a batch, except on a graph, whose nodes always have one."""
@@ -98,29 +99,33 @@ def check_loop(comm, list_batches=lambda loader, own: loader, accumulates=1, **o
         assert_same_statistics(model, plain)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("transport", ["mpi", "auto"])
 @pytest.mark.parametrize("name", ["downpour", "easgd", "gem", "pipeline"])
 def body_a_loop_follows_the_batches(comm, name, transport):
     check_loop(comm, transport=transport, **OPTIONS[name])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["downpour", "easgd"])
 def body_a_loop_may_go_on_with_batches_of_its_own(comm, name):
     """The first of them runs while the workers still pause after the pass over the loader."""
     check_loop(comm, itertools.chain, **OPTIONS[name])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["downpour", "easgd"])
 def body_a_loop_may_accumulate_gradients(comm, name):
     check_loop(comm, lambda loader, own: own, accumulates=2, **OPTIONS[name])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", list(IN_ROUNDS))
 def body_a_loop_follows_the_batches_of_a_round(comm, name):
     check_loop(comm, itertools.chain, **IN_ROUNDS[name])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["collective_sign", "local"])
 def body_a_loop_may_accumulate_gradients_between_rounds(comm, name):
     check_loop(comm, lambda loader, own: own, accumulates=2, **IN_ROUNDS[name])

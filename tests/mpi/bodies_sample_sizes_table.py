@@ -172,7 +172,7 @@ def find_cost(parts):
     return max(len(part) * max(part) for part in parts)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("place", "kind", "form"), CELLS)
 def body_batches_are_cut_by_size_and_the_weights_stay(comm, place, kind, form):
     key = place, kind == "dataset"  # all readers of files give the same samples
@@ -198,6 +198,7 @@ REFUSED = [
 ]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(("place", "kind", "form", "message"), REFUSED, ids=[" ".join(row[:3]) for row in REFUSED])
 def body_sizes_that_do_not_fit_are_refused(comm, place, kind, form, message):
     with in_folder(comm, kind), pytest.raises(NnloError, match=message) as raised:

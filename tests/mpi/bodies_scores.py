@@ -86,14 +86,14 @@ def check_cell(comm, entry, form, loss, **sizes):
             assert got == pytest.approx(score_plainly(loss, sizes.get("val_batch", BATCH)), rel=1e-5)
 
 
-@pytest.mark.sampled(26)
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("loss", LOSSES)
 @pytest.mark.parametrize(("entry", "form"), CELLS)
 def body_the_loss_is_that_of_a_plain_loop(comm, entry, form, loss):
     check_cell(comm, entry, form, loss, batch=BATCH)
 
 
-@pytest.mark.sampled(8)
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(("entry", "form"), CELLS)
 def body_val_batch_sets_another_size(comm, entry, form):
     check_cell(comm, entry, form, "contrastive", batch=BATCH, val_batch=11)

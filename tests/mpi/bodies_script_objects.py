@@ -28,6 +28,7 @@ def body_split_batches_resume_and_finish(comm):
             )
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("mode", "steps"), [("downpour", 9), ("easgd", 7), ("dsgd", 6)])
 def body_all_ranks_get_the_state(comm, mode, steps):
     with tempfile.TemporaryDirectory() as folder:
@@ -42,6 +43,7 @@ def body_the_slices_of_servers_are_joined(comm):
     assert_close(Script().fit(2, n_servers=2, comm=comm).state(), Script().loop(2).state())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("splits", [True, False])
 def body_a_wrapper_and_nested_schedulers_resume(comm, splits):
     kind, options = (WithList, {"split_batches": True}) if splits else (Delegating, {"n_processes": 2})

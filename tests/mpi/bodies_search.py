@@ -83,7 +83,7 @@ def body_a_batch_that_the_model_takes_sets_the_training_too(comm):
     assert taken.best_value == given.best_value
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", ["split", "folds", "server"])
 def body_each_rank_trains_a_trial_as_one_process_does(comm, options):
     given = {
@@ -165,6 +165,7 @@ class WatchdogClock:
         time.sleep(1000)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("place", ["build", "batch"])
 def body_a_block_goes_on_after_a_trial_that_hangs(comm, place):
     clock = WatchdogClock()

@@ -60,7 +60,7 @@ def check_values(comm, result, folds=1):
 # Values.
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("ranks", "size"), [(ranks, size) for ranks in range(1, 9) for size in (None, *range(2, ranks + 1))]
 )
@@ -92,7 +92,7 @@ class Preempter(nnlo.Callback):
             os.kill(os.getpid(), signal.SIGUSR1)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("before", "after"),
     [((8, 4), (5, 3)), ((4, 2), (8, 3)), ((4, None), (3, None)), ((6, 6), (1, None)), ((1, None), (8, 4))],
@@ -246,6 +246,7 @@ def check_gpus(comm, gpus, expected, assign):
     on_first_ranks(comm, len(places), check)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(("gpus", "options", "expected"), SEARCH_GPUS)
 def body_each_worker_of_a_search_has_its_own_gpu(comm, gpus, options, expected):
     def assign(part):

@@ -24,11 +24,12 @@ def check_on_ranks(row, comm):
         check_row(row, comm)
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(tuple(CHOICES), [tuple(row.values()) for row in ROWS], ids=list(map(name_row, ROWS)))
 def body_a_complete_trial_is_the_same_training(comm, **row):
     check_on_ranks(row, comm)
 
 
+@pytest.mark.sweep
 def body_a_signal_after_the_first_fold_ends_the_search_which_then_resumes(comm):
     check_on_ranks(PLAIN_ROW | {"folds": "samples", "ranks": "server", "resumes": True}, comm)

@@ -30,7 +30,7 @@ def wide():
     return nn.Sequential(nn.Linear(8, 4000), nn.Linear(4000, 4))
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("servers", "make", "options"),
     [

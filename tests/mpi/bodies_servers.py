@@ -67,7 +67,7 @@ def body_asynchronous_training_takes_every_sample(comm: MPI.Intracomm, mode, opt
         assert set(run.last["ranks"]) <= {str(rank) for rank in range(SERVERS, comm.size)}
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "options",
     [

@@ -259,6 +259,7 @@ def body_a_resuming_worker_opens_only_its_own_shard(comm, size):
         loops.rest_until_all_come(comm)
 
 
+@pytest.mark.sweep
 def body_a_checkpoint_waits_for_gradients_that_are_held_back(comm):
     def accumulate(run, stop=None):
         model, optimizer, *_ = sharded.prepare(run, "fsdp")
@@ -283,6 +284,7 @@ def body_a_checkpoint_waits_for_gradients_that_are_held_back(comm):
             assert_same(accumulate(run), expected)
 
 
+@pytest.mark.sweep
 def body_a_damaged_shard_gives_way_to_the_checkpoint_before(comm):
     with shared_folder(comm) as folder:
         with running(comm, checkpoint=folder, checkpoint_interval=1) as run:
@@ -306,6 +308,7 @@ def body_a_checkpoint_without_all_shards_is_not_committed(comm):
         assert [path for path in folder.iterdir() if path.is_dir()] == []
 
 
+@pytest.mark.sweep
 def body_a_quota_for_the_kept_checkpoints_has_room_for_shards(comm):
     with shared_folder(comm) as folder:
         with running(comm, checkpoint=folder, checkpoint_interval=1) as run:
@@ -422,7 +425,7 @@ class GroupSampler:
         return iter(torch.randperm(18)[dist.get_rank() :: dist.get_world_size()].tolist())
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("process_group", "by_sampler"), [(True, True), (True, False), (False, False)])
 def body_a_loader_that_shards_itself_loses_no_sample(comm, process_group, by_sampler):
     seen = []
@@ -468,6 +471,7 @@ def body_a_validation_keeps_the_shards_of_its_sampler(comm, samples, drop_last):
     assert ["unprepared" in text for text in warnings] == [True] * (run.is_main and len(order) == 14)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["fsdp", "ddp"])
 def body_a_batch_that_all_leave_out_moves_no_weight(comm, kind):
     with running(comm) as run:

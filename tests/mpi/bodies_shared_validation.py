@@ -36,6 +36,7 @@ class Slow(nn.Sequential):
         return super().forward(x)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("transport", "mode"), [("auto", {"synchronous": True}), ("mpi", {"mode": "allreduce"}), ("auto", {})]
 )

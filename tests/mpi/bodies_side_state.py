@@ -25,6 +25,7 @@ LAYOUTS = {"default": {}, "all ranks": {"split_batches": True, "share_validation
 in_each_layout = pytest.mark.parametrize("layout", list(LAYOUTS))
 
 
+@pytest.mark.sampled(1)
 @in_each_layout
 @pytest.mark.parametrize("in_step", [False, True])
 def body_a_loss_with_state_trains_as_in_a_plain_loop(comm, layout, in_step):
@@ -33,12 +34,14 @@ def body_a_loss_with_state_trains_as_in_a_plain_loop(comm, layout, in_step):
         assert_plain(found, train_plainly(make_loss=make_loss))
 
 
+@pytest.mark.sampled(1)
 @in_each_layout
 def body_a_layer_with_state_trains_as_in_a_plain_loop(comm, layout):
     for layer in (*LAYERS, Mean):
         assert_plain(fit(layer, comm=comm, **LAYOUTS[layout]), train_plainly(layer))
 
 
+@pytest.mark.sampled(1)
 @in_each_layout
 def body_a_resume_gives_the_unbroken_run(comm, layout):
     with shared_folder(comm) as folder:
@@ -48,6 +51,7 @@ def body_a_resume_gives_the_unbroken_run(comm, layout):
         assert_plain(fit(Sums, ClassCounts, **options), train_plainly(Sums, ClassCounts))  # the finished run
 
 
+@pytest.mark.sampled(2)
 @in_each_layout
 @pytest.mark.parametrize("restores_best", [False, True])
 def body_an_attribute_that_changes_late_is_that_of_the_validation(comm, layout, restores_best):

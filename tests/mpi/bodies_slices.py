@@ -26,6 +26,7 @@ def wide():
     return loops.network(nn.Linear(8, 200), nn.Tanh(), nn.Linear(200, 8)).double()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("route", ROUTES)
 def body_the_bits_are_those_of_the_virtual_clock(comm, route):
     algo = {"mode": "allreduce", "compress": "bins"}
@@ -44,6 +45,7 @@ def body_an_own_loop_follows_the_equations(comm):
     loops.assert_close(state, train_by_equations("bins:bits=4", wide(), list(loader), comm.size, [0.1, 0.05]))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("mode", "transport"), [("allreduce", "mpi"), ("local", "shm")])
 def body_the_mean_of_a_long_tensor_is_not_gathered(comm, mode, transport):
     from nnlo.comm.mpi.transport import MpiTransport

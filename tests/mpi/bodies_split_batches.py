@@ -23,18 +23,21 @@ test = bodies_test(ranks=(5,), seconds=90, sampled=True)
 SEEDS = [len(FORMS) + list(FORMS).index(form) for form in ("generator", "processes", "shuffled stream", "large file")]
 
 
+@pytest.mark.sweep
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", list(range(int(os.environ.get("NNLO_TEST_JOBS", "0")))) or SEEDS)
 def body_a_run_is_resumed_on_more_ranks(comm, seed):
     resume_on_more_ranks(comm, Case, seed)
 
 
+@pytest.mark.sweep
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", list(range(int(os.environ.get("NNLO_TEST_JOBS", "0")))) or [0, 1, 3, 4])
 def body_a_run_that_needs_whole_batches_is_resumed_with_shares(comm, seed):
     resume_on_more_ranks(comm, WholeBatchCase, seed, batch_shares=[1, 3, 1, 2, 2])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("chunk_rows", [None, 20])
 def body_shards_give_one_order_on_any_ranks(comm, chunk_rows):
     def fit(ranks, shards):
@@ -80,6 +83,7 @@ def body_an_extended_run_stops_with_the_epoch_and_the_rates_of_a_plain_loop(comm
     worsening.assert_like_plain_loop(extended, 5, worsening.plateau)
 
 
+@pytest.mark.sweep
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(("block_size", "transport"), [(2, "auto"), (4, "mpi")])
 def body_all_ranks_of_a_block_train_and_outlive_errors(comm, block_size, transport):

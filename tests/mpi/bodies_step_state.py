@@ -11,6 +11,7 @@ from tests.support.step_state import CAUSES, KINDS, check
 test = bodies_test(ranks=(3,), seconds=60, others=())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", KINDS, ids=[kind.__name__ for kind in KINDS])
 @pytest.mark.parametrize("cause", CAUSES)
 def body_fit_gives_the_model_of_a_plain_loop(comm, cause, kind):

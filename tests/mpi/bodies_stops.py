@@ -39,6 +39,7 @@ def body_a_resume_after_a_synchronous_stop_gives_the_same_bits(comm: MPI.Intraco
         assert same_bits(resumed.state, expected.state)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("sync_every", [1, 3])
 def body_hogwild_repeats_no_batch_after_a_stop(comm: MPI.Intracomm, sync_every) -> None:
     """Simultaneous writes may lose a step, so this counts the batches that the workers have computed."""
@@ -63,6 +64,7 @@ def body_hogwild_repeats_no_batch_after_a_stop(comm: MPI.Intracomm, sync_every) 
         assert sorted(trained) == list(range(2, counting.SAMPLES))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "options",
     [{"mode": "easgd"}, {"mode": "gem", "sync_every": 2}, {"lr": 0.05, "local_lr": 0.05, "sync_every": 2}],

@@ -43,6 +43,7 @@ def write_files(paths, labels):
             file["labels"] = labels[rows]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("case", ["files_index", "files_onehot", "arrays_onehot", "dataset_index"])
 def body_each_fold_has_the_shares_of_scikit_learn(comm, case):
     kind, form = case.split("_")
@@ -71,6 +72,7 @@ def body_it_needs_folds(comm):
         search(comm, (FEATURES, CLASSES), n_fold=1, train_split=0.8)
 
 
+@pytest.mark.sampled(1)
 def body_a_fold_without_a_finite_value_is_named(comm):
     metrics = {"rare": nnlo.model.WholeSetMetric(lambda outputs, labels: 1.0 if (labels == 1).any() else np.nan)}
     with pytest.raises(NnloError, match=r"its val_rare is not finite in fold 4: .* give fold_by='stratified'"):

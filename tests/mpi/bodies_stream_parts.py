@@ -24,6 +24,7 @@ def train(run, loader):
     return model.state_dict()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("name", "processes"), [("pack", 0), ("put_time_first", 0), ("pack", 1)])
 def body_a_loop_collates_each_workers_samples(comm, name, processes):
     collate = getattr(streams, name)
@@ -46,6 +47,7 @@ def body_a_loop_refuses_ready_batches_with_as_many_steps_as_samples(comm):
         train(run, load_ready(SIZE))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("is_manual", "master_trains"), [(False, True), (True, True), (True, False)])
 def body_fit_computes_ready_batches_whole(comm, is_manual, master_trains):
     model = Recurrent()

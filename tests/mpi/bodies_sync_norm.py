@@ -65,6 +65,7 @@ def body_a_lazy_layer_is_synchronised(comm):
     assert_exact(state, train(Alone(), make(), batches()))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("wrap", ["fsdp", "ddp", "none"])
 def body_beside_a_process_group(comm, wrap):
     name = "subclass" if wrap == "ddp" else "subclass of SyncBatchNorm"  # DDP refuses that class on CPUs
@@ -164,6 +165,7 @@ def body_forces_may_come_from_torch_func(comm):
     assert_exact(state, train(Alone(), make(), batches(), loss=loss))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["plain", "checkpointed"])
 def body_workers_get_whole_micro_batches(comm, name):
     """Outside `run.accumulate`, a layer sees the global batch."""

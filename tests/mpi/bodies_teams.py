@@ -19,6 +19,7 @@ def body_synchronous_downpour(comm: MPI.Intracomm) -> None:
     equals_virtual(comm, 1, 2, "downpour", synchronous=True, sync_every=2)
 
 
+@pytest.mark.sweep
 def body_allreduce_of_teams(comm: MPI.Intracomm) -> None:
     equals_virtual(comm, 1, 2, "allreduce")
     equals_virtual(comm, 1, 2, "local", sync_every=2)

@@ -100,7 +100,7 @@ def check_score(comm, scale=1.0, scores="net_*_history.json", weights="net_*_wei
         assert json.loads(path.read_text())["test"]["loss"] == pytest.approx(expected.item(), rel=1e-5)
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("flags", "rows", "scale"),
     [
@@ -142,6 +142,7 @@ def body_only_rank_zero_needs_the_test_files(comm):
             check_score(comm)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("rank", "flag", "rows", "scale"),
     [(2, "--restore-best-weights", SHARED, 1), (0, "--callback=net.py:Late", ALONE, 3)],

@@ -83,12 +83,14 @@ def assert_blames(comm, part, method, slow_network=None, **options):
     assert min(spent.values()) >= 0
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("method", ["fit", "loop"])
 def body_split_batches(comm, method):
     for part in PARTS:
         assert_blames(comm, part, method, split_batches=True)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("method", ["fit", "loop"])
 def body_slow_network(comm, method):
     def all_gather(transport, *arguments, original=MpiTransport.all_gather):
@@ -99,14 +101,14 @@ def body_slow_network(comm, method):
     assert_blames(comm, "communication", method, slow_network, split_batches=True, transport="mpi")
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("part", PARTS)
 @pytest.mark.parametrize("options", [{}, {"transport": "mpi"}, {"mode": "local"}, {"mode": "dsgd"}])
 def body_other_modes(comm, options, part):
     assert_blames(comm, part, "fit", **options)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("part", PARTS)
 @pytest.mark.parametrize("method", ["fit", "loop"])
 def body_one_process(comm, method, part):
@@ -115,6 +117,7 @@ def body_one_process(comm, method, part):
     alone.Free()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("method", ["fit", "loop"])
 def body_the_timeline_has_the_ranks_of_the_launcher_and_slow_data_as_such(comm, method):
     with shared_folder(comm) as folder:

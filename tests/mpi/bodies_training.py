@@ -57,11 +57,12 @@ def body_synchronous_training_equals_the_virtual_clocks(comm: MPI.Intracomm) -> 
     equals_virtual(comm, Rows(X, Y, 10), synchronous=True)
 
 
+@pytest.mark.sampled(1)
 def body_synchronous_training_with_several_batches_an_update(comm: MPI.Intracomm) -> None:
     equals_virtual(comm, Rows(X, Y, 10), synchronous=True, sync_every=3, local_lr=0.01)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 def body_synchronous_training_on_a_generator(comm: MPI.Intracomm) -> None:
     equals_virtual(comm, Batches(cut(X, Y, [16] * 12 + [13])), synchronous=True)
 
@@ -154,7 +155,7 @@ def shares(m: int) -> list[Uneven]:
     return made
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{}, {"synchronous": True}, {"sync_every": 5}])
 def body_fewer_batches_than_workers_never_hang(comm: MPI.Intracomm, options) -> None:
     for files in (["0:7"], ["0:2", "2:7"]):
@@ -163,7 +164,7 @@ def body_fewer_batches_than_workers_never_hang(comm: MPI.Intracomm, options) -> 
             check_samples(run, 7, 3, exactly="synchronous" in options)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 def body_asynchronous_training_learns(comm: MPI.Intracomm) -> None:
     run = train(comm, Rows(X, Y, 5), Algo("sgd", lr=0.03), network, epochs=6, val=Rows(X, Y, 50))
     if run is not None:
@@ -249,6 +250,7 @@ def body_training_on_copies_and_a_split_is_the_same(comm: MPI.Intracomm) -> None
         made.cleanup()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("mode", ["easgd", "gem"])
 def body_asynchronous_workers_train_on_each_buffered_sample_once(comm: MPI.Intracomm, mode: str) -> None:
     if workers(comm) > 1:
@@ -264,13 +266,14 @@ def body_another_seed_gives_other_weights(comm: MPI.Intracomm) -> None:
         assert same_bits(states[0], states[1]) and not same_bits(states[0], states[2])
 
 
+@pytest.mark.sampled(2)
 def body_a_virtual_world_runs_on_every_rank_by_itself(comm: MPI.Intracomm) -> None:
     run = train_here(VirtualWorld(4), Rows(X, Y, 10), Algo("sgd"), network)
     sums = comm.allgather(run.losses)
     assert all(losses == sums[0] for losses in sums)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 def body_trainings_leave_no_files_open(comm: MPI.Intracomm) -> None:
     """Shared memory is an open file."""
     counts = []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from mpi4py import MPI
 
 from nnlo.comm.base import Transport
@@ -131,6 +132,7 @@ def body_background_work_runs_on_another_thread_while_messages_come(comm: MPI.In
     run(comm, bodies.background_work_runs_on_another_thread_while_messages_come)
 
 
+@pytest.mark.sampled(1)
 def body_a_waiting_rank_gives_its_core_away(comm: MPI.Intracomm) -> None:
     run(comm, bodies.a_waiting_rank_gives_its_core_away)
 

@@ -158,6 +158,7 @@ def body_a_step_of_fit_that_uses_the_group_is_warned_once(comm, kind, uses_group
     assert [flag in text for text in list_group_warnings(comm, texts)] == [True] * uses_group
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("has_own_group", [False, True])
 def body_keras_validates_and_runs_callbacks_on_one_rank(comm, has_own_group):
     from nnlo.loop.distributed.process_group import end_process_group

@@ -29,7 +29,7 @@ def train_together(comm, model, optimizer, **options):
         return train(run, *run.prepare(model, optimizer, loops.batches(4, 12)), run.epochs(3))
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("loads_file", [False, True])
 def body_all_workers_go_on_at_the_saved_rate_if_the_first_has_a_used_optimizer(comm, loads_file):
     expected = train(Alone(), *create(), loops.batches(4, 12), range(3))

@@ -27,7 +27,7 @@ def perceptron() -> nn.Module:
     return nn.Sequential(nn.Linear(64, 32), nn.ReLU(), nn.Linear(32, 10))
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("settings", SETTINGS)
 def body_both_exchanges_learn_the_digits_alike(comm: MPI.Intracomm, settings) -> None:
     """1037 samples in batches of 40: the last is short, and not every worker has one in an epoch's last step."""

@@ -51,6 +51,7 @@ def train_by_transformers(schedule, warmup_steps, steps):
     return model.state_dict()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("schedule", "warmup_steps"), [("linear", 4), ("cosine", 0.25), ("linear", 0), ("linear", 20)])
 def body_the_warmup_is_that_of_transformers(comm, schedule, warmup_steps):
     for length, steps in (({"epochs": 3}, 9), ({"rounds": 7}, 7)):
@@ -66,6 +67,7 @@ def body_a_run_resumes_within_its_warmup(comm):
     torch.testing.assert_close(weights, train_by_transformers("linear", 5, 9))
 
 
+@pytest.mark.sampled(1)
 def body_min_lr_is_that_of_torch_also_after_a_resume(comm):
     model = build()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

@@ -12,6 +12,7 @@ pytestmark = pytest.mark.slow
 test = bodies_test(ranks=(3,), seconds=60)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("master_trains", [False, True])
 def body_any_window_gives_the_plain_loop_also_after_a_resume(comm, master_trains):
     windows.check_any_window([0, 5], comm=comm, master_trains=master_trains)
@@ -19,6 +20,7 @@ def body_any_window_gives_the_plain_loop_also_after_a_resume(comm, master_trains
         windows.check_resume(folder, comm=comm, master_trains=master_trains)
 
 
+@pytest.mark.sampled(1)
 def body_a_validation_that_ends_within_a_window_leaves_the_rates_of_a_users_schedule(comm):
     class Watching(nnlo.Callback):
         def on_train_begin(self, logs):

@@ -34,7 +34,7 @@ LAYOUTS = {
 }
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("layout", list(LAYOUTS))
 def body_every_rank_gets_the_model_of_the_best_validation(comm, layout):
     for layer in LAYERS:
@@ -43,6 +43,7 @@ def body_every_rank_gets_the_model_of_the_best_validation(comm, layout):
         assert score(model, FLIPPED) == pytest.approx(history["best_weights"]["value"], rel=1e-5)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("layout", ["barrier", "shared validation", "split batches"])
 def body_the_last_validation_scores_the_weights_of_an_undisturbed_training(comm, layout):
     model, plain = build(InExtraState), build(InAttribute)
@@ -52,6 +53,7 @@ def body_the_last_validation_scores_the_weights_of_an_undisturbed_training(comm,
     assert history["epochs"][-1]["val_loss"] == pytest.approx(score(model), rel=1e-5)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "options", [{}, {"share_validation": True}, {"transport": "mpi"}], ids=["default", "shared", "mpi"]
 )
@@ -62,6 +64,7 @@ def body_validation_follows_constants_that_change_late(comm, options):
     assert history["epochs"][-1]["val_loss"] == pytest.approx(score(alone), rel=1e-4)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("start", "drift"), [(5, 0.05), (50, -0.3)])  # before and after the best validation
 @pytest.mark.parametrize("options", [{}, {"transport": "mpi"}], ids=["default", "mpi"])
 def body_the_best_weights_have_the_constants_of_their_validation(comm, options, start, drift):
@@ -78,6 +81,7 @@ def body_the_best_weights_have_the_constants_of_their_validation(comm, options, 
     assert score(model, FLIPPED) == pytest.approx(best["value"], rel=1e-5)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("transport", ["auto", "mpi"])
 def body_a_worker_answers_while_it_sends_a_checkpoint(comm, transport):
     """The state has several chunks, so its send lasts until rank 0 has passed any sync point before the checkpoint."""

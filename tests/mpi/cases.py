@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 def list_cases(body: Callable[..., None]) -> dict[str, dict[str, Any]]:
     """The keyword arguments of each case, by a name such as `body_resuming[local-12]`."""
-    marks = [mark for mark in getattr(body, "pytestmark", []) if mark.name != "sampled"]
+    marks = [mark for mark in getattr(body, "pytestmark", []) if mark.name not in ("sampled", "sweep")]
     if not marks:
         return {body.__name__: {}}
     cases = {}
@@ -24,8 +24,11 @@ def list_cases(body: Callable[..., None]) -> dict[str, dict[str, Any]]:
 
 
 def read_most_cases(body: Callable[..., None]) -> int | None:
-    """The number in the body's mark `sampled`, which counts its cases in all jobs together."""
-    return next((mark.args[0] for mark in getattr(body, "pytestmark", []) if mark.name == "sampled"), None)
+    """The number in the body's mark `sampled`, which counts its cases in all jobs together; 0 for a `sweep`."""
+    marks = {mark.name: mark for mark in getattr(body, "pytestmark", [])}
+    if "sweep" in marks:
+        return 0
+    return marks["sampled"].args[0] if "sampled" in marks else None
 
 
 def _list_rows(mark: pytest.Mark) -> list[tuple[str, dict[str, Any]]]:

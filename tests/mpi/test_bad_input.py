@@ -162,6 +162,7 @@ def test_exception_in_a_callback(tmp_path: Path) -> None:
     assert (tmp_path / "closed").exists()
 
 
+@pytest.mark.sampled(1)
 def test_rank_that_never_trains(tmp_path: Path, mpi: str) -> None:
     result = ended(script(tmp_path, before="if comm.rank == 1: sys.exit()"), tmp_path, "nnlo:", mpi)
     said = [line for line in result.stderr.splitlines() if line.startswith("nnlo:")]
@@ -176,6 +177,7 @@ def test_rank_that_fails_before_it_trains(tmp_path: Path) -> None:
     assert "call train()" not in result.stderr, "the traceback says what there is to mend"
 
 
+@pytest.mark.sampled(1)
 def test_rank_that_fails_before_it_has_a_manager(tmp_path: Path, mpi: str) -> None:
     path = tmp_path / "job.py"
     path.write_text(

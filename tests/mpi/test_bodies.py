@@ -30,6 +30,7 @@ def selftest(mpi: str) -> dict[str, dict[str, str]]:
     return {body.name: found for body, found in run_bodies(bodies, mpi, 2, forks=False).items()}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", EXPECTED)
 def test_each_body_gets_its_verdict(mpi: str, name: str) -> None:
     outcome, text = EXPECTED[name]

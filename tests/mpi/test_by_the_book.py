@@ -37,6 +37,7 @@ def test_all_that_is_described_works(np: int, mpi: str, tmp_path: Path) -> None:
     assert result.code == 0, result
 
 
+@pytest.mark.sweep
 def test_a_rank_that_leaves_without_training_ends_the_job(tmp_path: Path) -> None:
     result = followed(3, "mpich", tmp_path, "--forget")
     assert result.code == 1, result

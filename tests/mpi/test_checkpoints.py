@@ -54,7 +54,7 @@ def test_a_job_is_told_to_leave_and_goes_on_bit_for_bit_and_another_is_repeated(
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("layout", [{"pipeline": True}, {"synchronous": True}, {"n_servers": 2}], ids=str)
 def test_a_replay_that_stops_early_ends_the_job(mpi: str, layout: dict[str, Any], tmp_path: Path) -> None:
     options = json.dumps({"mode": "downpour", "validate_every": 5, "checkpoint_interval": 1, **layout})

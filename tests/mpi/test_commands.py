@@ -67,6 +67,7 @@ def check_weights(folder: Path) -> None:
     assert all(torch.equal(state[name], other[name]) for name in state)
 
 
+@pytest.mark.sweep
 @pytest.mark.skipif(not MNIST.is_dir(), reason=f"no MNIST in {MNIST}: name its folder in NNLO_TEST_MNIST")
 @pytest.mark.timeout(600)
 def test_mnist_in_one_epoch(tmp_path: Path) -> None:
@@ -80,6 +81,7 @@ def test_mnist_in_one_epoch(tmp_path: Path) -> None:
     assert history["epochs"][-1]["val_acc"] >= 0.95
 
 
+@pytest.mark.sweep
 def test_the_example_of_a_library_user(tmp_path: Path) -> None:
     result = launch(3, str(ROOT / "examples" / "own_model.py"), mpi="mpich", timeout=60, cwd=tmp_path)
     assert result.code == 0, result

@@ -39,5 +39,6 @@ def test_the_only_rank_has_a_thread_for_each_physical_core(tmp_path, variables):
     assert threads == PHYSICAL
 
 
+@pytest.mark.sweep
 def test_unbound_ranks_are_not_all_pinned_to_the_first_place(tmp_path):
     assert train(2, tmp_path, OMP_PROC_BIND="true") == [(PHYSICAL // 2, len(CORES))] * 2

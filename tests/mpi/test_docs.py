@@ -66,6 +66,7 @@ def test_the_commands_of_the_readme_run(home: Path, tmp_path: Path) -> None:
     assert "best of 4 trials" in reader.said
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("page", "original", "ranks"),
     [("loop.md", "python", 3), ("ddp.md", "python -m torch.distributed.run --standalone --nproc-per-node 2", 2)],

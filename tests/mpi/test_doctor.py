@@ -59,6 +59,7 @@ def launched_by_the_other(mpi: str, program: list[str], tmp_path: Path, **variab
     return launch(3, program, mpi=mpi, timeout=60, cwd=tmp_path, env=env, forks=False)
 
 
+@pytest.mark.sweep
 @pytest.mark.sampled(1)
 def test_the_launcher_of_the_other_mpi(mpi: str, tmp_path: Path) -> None:
     result = launched_by_the_other(mpi, ["nnlo", "doctor"], tmp_path)
@@ -68,6 +69,7 @@ def test_the_launcher_of_the_other_mpi(mpi: str, tmp_path: Path) -> None:
     assert result.stdout.count("FAIL  ") == 1
 
 
+@pytest.mark.sweep
 @pytest.mark.sampled(mpi="mpich")
 def test_drivers_refuse_it_in_one_line(mpi: str, tmp_path: Path) -> None:
     result = launched_by_the_other(mpi, ["TrainingDriver", "--model", "mlp", "--epochs", "1"], tmp_path)
@@ -78,6 +80,7 @@ def test_drivers_refuse_it_in_one_line(mpi: str, tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.sweep
 @pytest.mark.skipif(len(available()) < 2, reason="one MPI is installed")
 def test_both_wheels_in_one_environment(tmp_path: Path) -> None:
     """Open MPI's mpirun, which is the last one installed, and MPICH's library, which mpi4py finds."""
@@ -111,6 +114,7 @@ def launched_in_user_namespaces(tmp_path: Path, **variables: str) -> Result:
     return launch(2, program, mpi="mpich", timeout=60, cwd=tmp_path, env=variables, forks=False)
 
 
+@pytest.mark.sweep
 @pytest.mark.slow
 def test_the_setting_that_is_named_for_separate_user_namespaces_cures_mpich(tmp_path: Path) -> None:
     told = failed(launched_in_user_namespaces(tmp_path), "large messages")
@@ -137,6 +141,7 @@ main(["doctor", "--train"])
 """
 
 
+@pytest.mark.sweep
 def test_one_wrong_byte_on_one_rank_fails_the_job(tmp_path: Path) -> None:
     result = launch(3, [sys.executable, "-c", CHANGES_A_BYTE], mpi="mpich", timeout=60, cwd=tmp_path)
     told = failed(result, "large messages")

@@ -61,6 +61,7 @@ def test_three_ranks_without_a_shared_folder_agree_with_ddp(tmp_path):
     assert "MPICH" in verdicts["libraries"]["found"]
 
 
+@pytest.mark.sweep
 def test_a_small_fault_on_one_rank_does_not_pass(tmp_path):
     code, verdicts = run_doctor(2, tmp_path, SLIGHTLY_WRONG)
     assert code == 1

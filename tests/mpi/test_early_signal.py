@@ -49,6 +49,7 @@ def get_model():
 """
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("form", "starter"), [("fit", "nnlo"), ("loop", "script")])
 def test_under_mpich_a_signal_waits_for_the_training(form: str, starter: str, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
@@ -63,6 +64,7 @@ def test_a_training_that_cannot_save_ends_by_the_signal(tmp_path: Path) -> None:
     assert result.code != 0 and "BAD TERMINATION" in result.stdout and "trained to the end" not in result.stdout, result
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("command", "resume"),
     [

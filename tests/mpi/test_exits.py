@@ -17,6 +17,7 @@ WITHIN_PASS = pytest.approx(4 / 3)
 AFTER_EPOCH = 2
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("kind", "way", "ranks", "code", "state", "epoch"),
     [
@@ -42,6 +43,7 @@ def test_an_exit_keeps_its_code_and_saves_its_position(tmp_path, kind, way, rank
     assert json.loads(json.loads(manifest.read_text())["content"])["epoch"] == epoch
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("kind", "way", "ranks", "state", "code"),
     [
@@ -62,6 +64,7 @@ def test_a_loop_that_may_have_been_left_records_no_code_that_nnlo_has_not_seen(t
     assert list((tmp_path / "out").glob("*_weights.pt"))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", ["alone", "first"])
 def test_the_others_follow_a_worker_that_exits_alone(tmp_path, way):
     result = launch(3, [str(SCRIPT), "epochs", way], cwd=tmp_path)
@@ -75,6 +78,7 @@ def test_a_job_keeps_the_code_of_a_worker_that_exits_alone_within_its_backward_p
     assert (result.code, status["state"], status["exit_code"]) == (3, "failed", 3), result
 
 
+@pytest.mark.sweep
 @pytest.mark.slow
 @pytest.mark.parametrize("mpi", available())
 @pytest.mark.parametrize(("way", "rank"), [("within", 1), ("epoch", 1)])
@@ -85,6 +89,7 @@ def test_a_worker_that_exits_alone_ends_the_barrier_of_the_others(tmp_path, mpi,
     assert result.stderr.count(f"rank {rank} exits with code 3, and ends the job") == 1, result
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("block", "place", "mode"),
@@ -106,6 +111,7 @@ def test_an_exit_ends_the_job_if_the_others_never_come_back_to_nnlo(tmp_path, bl
     assert result.stderr.count("and ends the job") == 1, result
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("block", "place", "mode", "rank", "others"),
@@ -124,6 +130,7 @@ def test_an_exit_before_the_training_keeps_its_message_and_needs_no_timeout(tmp_
     assert "and ends the job" not in result.stderr, result
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("way", "limit", "code"),
@@ -144,6 +151,7 @@ def test_an_exit_lets_a_long_save_finish(tmp_path, way, limit, code):
     assert "ends the job" not in result.stderr
 
 
+@pytest.mark.sweep
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("loop", "place", "way"),
@@ -163,6 +171,7 @@ def test_a_worker_that_fails_alone_in_main_ends_the_job(tmp_path, loop, place, w
     assert "rank 1 exits with code 1" in result.stderr, result
 
 
+@pytest.mark.sweep
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("loop", "place", "way"),

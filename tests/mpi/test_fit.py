@@ -88,10 +88,12 @@ def run_example(*command, cwd):
     return result.stdout
 
 
+@pytest.mark.sweep
 def test_the_vae_example_learns(tmp_path):
     run_example(EXAMPLES / "vae.py", cwd=tmp_path)
 
 
+@pytest.mark.sweep
 def test_the_language_model_example_gives_a_plain_loops_weights(tmp_path):
     from transformers import ByT5Tokenizer, GPT2Config, GPT2LMHeadModel
 
@@ -103,6 +105,7 @@ def test_the_language_model_example_gives_a_plain_loops_weights(tmp_path):
     assert float(output.split("plain loop's by ")[1].split()[0]) < 1e-3
 
 
+@pytest.mark.sweep
 def test_torchrun_is_refused_with_the_line_for_mpirun(tmp_path):
     variables = {**environment(), "TORCHELASTIC_RUN_ID": "none", "WORLD_SIZE": "2", "RANK": "0"}
     driver = os.path.join(sys.prefix, "bin", "TrainingDriver")
@@ -111,6 +114,7 @@ def test_torchrun_is_refused_with_the_line_for_mpirun(tmp_path):
     assert result.returncode == 2 and "torchrun" in line and line.endswith("mpirun -np 3 TrainingDriver --epochs 1")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("keywords", "said"), [("epochs=-1", "`epochs` must be"), ("epochs=1", "the model fails on input")]
 )

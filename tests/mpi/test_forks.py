@@ -42,6 +42,7 @@ def test_children_leave_the_job_alone(tmp_path, place, ranks):
     check_job(launch(ranks, [SCRIPT, tmp_path, place]), tmp_path)
 
 
+@pytest.mark.sweep
 @pytest.mark.sampled(1)
 def test_children_do_not_finalise_mpi(tmp_path, mpi):
     check_job(launch(2, [SCRIPT, tmp_path, "loop"], mpi=mpi, forks=False), tmp_path)

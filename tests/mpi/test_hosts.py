@@ -79,6 +79,7 @@ def test_servers_on_slow_links_give_the_weights_of_one_server(hosts: Hosts, mpi:
     assert json.loads(done.stdout.splitlines()[-1]) == {"segmented_ranks": 6, "is_equal": True}
 
 
+@pytest.mark.sweep
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("team", [1, 2])
 def test_servers_on_one_host_are_spread_as_the_warning_says(hosts: Hosts, mpi: str, team: int, tmp_path: Path) -> None:
@@ -212,6 +213,7 @@ def test_the_doctor_times_both_sums(site: Site) -> None:
     assert re.search(f"2 buckets of 3 MiB among 3 hosts take {times}", said), said
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("mpi", ["openmpi"])
 def test_blocks_of_a_search_lie_across_hosts(site: Site, tmp_path: Path) -> None:
     search = ["--model", "mlp", "--epochs", 1, "--hyper-opt", "random", "--num-iterations", 2, "--block-size", 2]
@@ -220,6 +222,7 @@ def test_blocks_of_a_search_lie_across_hosts(site: Site, tmp_path: Path) -> None
     assert len((tmp_path / "search" / "results.csv").read_text().splitlines()) == 3
 
 
+@pytest.mark.sweep
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("mpi", "wait", "code"),
@@ -253,6 +256,7 @@ def test_a_run_is_stopped(site: Site, tmp_path: Path, wait: int, code: int | Non
     assert again == 2 and said.splitlines()[-1] == "stop.sh: no run in nnlo-run: give the folder as RUN=..."
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("mpi", ["openmpi", "mpich"], indirect=True)
 @pytest.mark.sampled(mpi="mpich")
 def test_a_host_loses_its_network(site: Site, three: Hosts, tmp_path: Path, mpi: str) -> None:

@@ -55,6 +55,7 @@ def test_all_ranks_of_a_search_take_the_optimizer_that_rank_0_has_found(tmp_path
     assert trial.figure == pytest.approx(0.64)
 
 
+@pytest.mark.sweep
 def test_a_search_with_folds_goes_on(tmp_path, env):
     flags = "--block-size 2 --n-fold 2 --epochs 1 --checkpoint saved"
     line = ["OptimizationDriver", *MODEL, *flags.split()]

@@ -51,6 +51,7 @@ def test_the_command_shares_its_work(mpi: Any, tmp_path: Path) -> None:
     assert {path.name for path in tmp_path.glob("*.png")} == {"landscape_spectrum.png", "landscape_path.png"}
 
 
+@pytest.mark.sweep
 @pytest.mark.sampled(mpi="openmpi")
 def test_an_experiment_has_the_same_columns_on_both_clocks(mpi: Any, tmp_path: Path) -> None:
     file = tmp_path / "minima.yaml"

@@ -34,6 +34,7 @@ os.write(1, f"{len(inputs)} samples\\n".encode())
 """
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("ranks", [2, 1])
 def test_the_ranks_share_a_batch_and_their_children_are_no_ranks(tmp_path: Path, ranks: int) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
@@ -64,7 +65,7 @@ for comm in (None, MPI.COMM_WORLD):
 """
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "variables",
     [

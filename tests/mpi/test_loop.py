@@ -20,7 +20,7 @@ def read_result(folder):
     return json.loads((folder / "result.json").read_text())
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("event", "text"),
     [
@@ -39,6 +39,7 @@ def test_a_fault_of_one_worker_ends_the_job(tmp_path, event, text):
     assert result.code != 0 and text in result.stderr, result
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("mode", "ranks"), [("allreduce", 2), ("downpour", 3)])
 def test_the_end_of_one_script_ends_the_training(tmp_path, mode, ranks):
     result = run_script(tmp_path, mode, 1, "exit", ranks)
@@ -66,7 +67,7 @@ def test_the_others_take_over_from_a_lost_worker(tmp_path, mode, worker):
     assert [epoch["samples"] for epoch in read_result(tmp_path)["epochs"]] == [72, 144, 216]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.skipif("openmpi" not in available(), reason="Open MPI is not installed here")
 @pytest.mark.parametrize(("event", "code"), [("SIGUSR1", 85), ("code", 3), ("caught", 0)])
 def test_a_job_that_survives_losses_has_the_exit_code_of_its_script(tmp_path, event, code):

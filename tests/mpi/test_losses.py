@@ -126,6 +126,7 @@ def test_rank_0_scores_the_batches_of_a_worker_that_dies_in_a_validation() -> No
     assert "validation ran on 2 of 3 ranks, since a worker was lost" in result.stderr
 
 
+@pytest.mark.sweep
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("mpi", available())
 def test_no_rank_outlives_its_launcher(mpi: str, tmp_path: Path) -> None:

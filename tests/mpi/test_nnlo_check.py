@@ -130,6 +130,7 @@ nnlo.fit(model, (torch.randn(48, 6), torch.randint(4, (48,))), batch=16, epochs=
 """
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("options", "code", "text"),
     [
@@ -183,6 +184,7 @@ def test_a_script_that_hangs_is_ended(tmp_path):
     assert "takes no step for 1 s" in result.stdout, result
 
 
+@pytest.mark.sweep
 def test_an_interrupt_leaves_nothing(tmp_path, tmp_path_factory):
     sign = tmp_path_factory.mktemp("sign") / "hangs"
     env = {"TMPDIR": str(tmp_path), "HANGS": str(sign)}
@@ -198,6 +200,7 @@ def has_draws_and_loss(case):
     return case.cures == {"same_random", "gather"} and NoiseOfEachSample in case.habits and len(case.habits) <= 4
 
 
+@pytest.mark.sweep
 def test_the_answers_and_their_cures_agree_with_the_real_jobs():
     seed = next(seed for seed in count() if has_draws_and_loss(draw_case(seed, splits=True)))
     outcomes = list(compare_answers([seed]))

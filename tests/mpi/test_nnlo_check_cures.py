@@ -21,6 +21,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", ["fit", "loop"])
 @pytest.mark.parametrize("words", FAULTS, ids=lambda words: words.replace(" ", "-"))
@@ -45,7 +46,7 @@ def test_batches_that_cannot_be_cut_by_rows_get_another_cure(way, tmp_path):
     assert (cured.code, cured.stdout.partition(":")[0]) == (0, "the same"), cured
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("words", "cure"),
     [

@@ -18,6 +18,7 @@ def run(mpi, *arguments, **how):
     return launch(RANKS, program, mpi=mpi, cwd=Path(__file__).parents[2], timeout=120, **how)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.quick
 @pytest.mark.parametrize(
     ("mpi", "device"), [("mpich", "cpu"), ("openmpi", "cpu"), ("mpich", "standin")], indirect=["mpi"]
@@ -52,6 +53,7 @@ def test_the_others_go_on_after_a_stall_within_a_sum(mpi, way):
     assert result.code == 0 and result.stdout.count("trained") == RANKS - 1, result
 
 
+@pytest.mark.sweep
 @pytest.mark.slow
 def test_parts_leave_for_the_servers_while_the_device_computes():
     program = [sys.executable, "-m", "tests.mpi.scripts.early_on_device"]

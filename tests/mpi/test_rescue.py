@@ -41,6 +41,7 @@ assert len(history["epochs"]) == 10 and history["restored"][0]["samples"] > 0
 """
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("form", "mode"), [("fit", "downpour"), ("loop", "allreduce")])
 def test_a_signalled_job_resumes_from_beside_its_output(form: str, mode: str, tmp_path: Path) -> None:

@@ -161,6 +161,7 @@ def figures_kept(folder: Path) -> list[float]:
     return [entry["val_loss"] for entry in saved.read_tree(RECORD_FILE)["history"]["epochs"]] if saved else []
 
 
+@pytest.mark.sweep
 def test_trials_fail_alone(home: Path, folder: Path) -> None:
     """One that cannot be built, and one that raises on one rank in the midst of its training."""
     late = "assert not (len(self[1].bias) == 10 and rank in '24' and self.steps > 9), 'too late'"
@@ -176,6 +177,7 @@ def test_trials_fail_alone(home: Path, folder: Path) -> None:
     assert "Traceback" not in result.stderr, result
 
 
+@pytest.mark.sweep
 @pytest.mark.skipif("openmpi" not in available(), reason="Open MPI is not installed here")
 def test_other_blocks_do_what_a_lost_one_had(home: Path, folder: Path) -> None:
     """A worker of the first block dies, and the block goes on without it; then the master of the second block dies."""
@@ -189,6 +191,7 @@ def test_other_blocks_do_what_a_lost_one_had(home: Path, folder: Path) -> None:
     assert result.stderr.count("block 2 is lost: rank 4 is lost") == 1, result
 
 
+@pytest.mark.sweep
 @pytest.mark.skipif("openmpi" not in available(), reason="Open MPI is not installed here")
 def test_a_block_goes_on_without_a_rank_that_died_as_it_was_idle(home: Path, folder: Path) -> None:
     """A worker of the first block kills one of the second, which has to go on when the first loses its master."""
@@ -208,6 +211,7 @@ def test_a_block_goes_on_without_a_rank_that_died_as_it_built_a_model(home: Path
     assert trial.status is Status.DONE and trial.deaths == 1, result
 
 
+@pytest.mark.sweep
 def test_folds_are_trained_side_by_side(home: Path, folder: Path) -> None:
     result = searched(folder, home, "--block-size", "4", "--n-fold", "2", trials=2)
     assert result.code == 0, result
@@ -218,6 +222,7 @@ def test_folds_are_trained_side_by_side(home: Path, folder: Path) -> None:
         assert trial.spread == pytest.approx(pstdev(trial.folds))
 
 
+@pytest.mark.sweep
 def test_pruned_trials_rest_and_the_best_go_on(home: Path, folder: Path) -> None:
     result = searched(folder, home, "--pruner", "asha:reduction=2", epochs=4, trials=8)
     assert result.code == 0, result
@@ -236,6 +241,7 @@ def test_ranks_that_do_not_divide_are_refused(home: Path, folder: Path) -> None:
     assert not (folder / "base").exists()
 
 
+@pytest.mark.sweep
 def test_a_search_with_two_objectives_is_killed_and_resumed(home: Path, folder: Path) -> None:
     """Trial 5 waits for the kill, while others are paused or complete."""
     waits = 'while width == 31 and not Path("killed").exists(): Path("waits").touch(); __import__("time").sleep(0.1)'

@@ -5,6 +5,8 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.mpi.launch import launch
 from tests.support.pages import blocks_of
 
@@ -28,6 +30,7 @@ assert history["epochs"][-1]["val_acc"] > 0.9 and result.best_value < 0.7
 """
 
 
+@pytest.mark.sweep
 def test_the_snippets_of_the_readme_and_a_search_run_as_one_script(tmp_path):
     blocks = blocks_of((ROOT / "README.md").read_text())
     example, loop = (block for block in blocks if block.language != "sh" and not block.title)

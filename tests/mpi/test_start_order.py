@@ -24,6 +24,7 @@ sys.addaudithook(note)
 """
 
 
+@pytest.mark.sweep
 @pytest.mark.slow
 def test_the_line_for_frontier_starts_mpi_first_and_trains(mpi, tmp_path):
     (line,) = re.findall(r"^srun python (-P -c .*)$", PAGE.read_text(), re.MULTILINE)

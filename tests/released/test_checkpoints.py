@@ -26,6 +26,7 @@ def prepare_checkpoint(name):
         widen_files()
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", CHECKPOINTS)
 @pytest.mark.slow
 @pytest.mark.usefixtures("averaged_statistics")
@@ -46,6 +47,7 @@ def test_resumed_run_keeps_its_sample_order_through_a_new_checkpoint(name):
     assert_close(result, expected)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", [name for name, training in CHECKPOINTS.items() if not training.wide])
 @pytest.mark.slow
 def test_expected_weights_tell_another_sample_order(name):

@@ -24,6 +24,7 @@ def assert_resumes(kind, name, run, **changes):
     assert_close(resume(kind, name, run, **changes), read_released(v0_10_0.FOLDER, kind, name))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("name", "workers"), [*((name, 3) for name in v0_10_0.FITS), ("contiguous_own_shards", 2)])
 def test_split_batches_resume_within_an_epoch_to_the_result_of_the_releases_unbroken_run(name, workers):
     assert_resumes("fits", name, v0_10_0.fit, workers=workers)
@@ -43,6 +44,7 @@ def test_asynchronous_fit_resumes_as_it_did_in_the_release(name):
     assert_resumes("asynchronous", name, v0_9_0.fit_asynchronously)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", v0_10_0.RECORDS)
 def test_record_replays(name):
     assert_resumes("records", name, v0_10_0.replay)
@@ -87,6 +89,7 @@ def test_callbacks_of_keras_keep_their_best_scores_their_patience_and_their_best
     assert_resumes("keras", name, v0_10_0.fit_keras)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("name", "statuses"),
     [("folds", {"done", "running"}), ("asha", {"resting", "running"}), ("tpe", {"done", "running"})],

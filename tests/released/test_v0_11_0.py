@@ -17,6 +17,7 @@ def assert_resumes(kind, name, run, **changes):
     assert warnings == []
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("name", "workers"), [*((name, 3) for name in v0_11_0.FITS), ("one_batch_split", 2)])
 def test_buffered_files_resume_within_an_epoch_to_the_result_of_the_releases_unbroken_run(name, workers):
     assert_resumes("fits", name, v0_11_0.fit, workers=workers)
@@ -65,6 +66,7 @@ def test_loop_resumes_as_it_did_in_the_release(name):
     assert_close(v0_1_0_third.read_loop_result(), expected)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "complete_runs"), v0_11_0.EXPERIMENTS.items())
 def test_experiment_is_plotted_and_completed_and_loses_no_result(name, complete_runs):

@@ -29,6 +29,7 @@ def without_later_statistics(result):
     return {**kept, "val_loss": result["val_loss"][:stored_epochs]}
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("kind", "name"), [*(("fits", name) for name in v0_13_0.FITS), *(("stopped", name) for name in v0_13_0.STOPPED)]
 )
@@ -57,6 +58,7 @@ def test_synchronous_steps_that_the_release_has_chosen_take_a_summed_loss():
     assert (result["restored_at"], result["updates"]) == (expected["restored_at"], expected["updates"])
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("name", v0_13_0.RECORDS)
 def test_record_replays_to_the_weights_and_the_running_statistics_that_it_ended_with(name):
     expected = unpack_run(v0_13_0.FOLDER, "records", name)
@@ -77,6 +79,7 @@ def test_loop_that_was_left_by_break_goes_on_with_its_next_epoch(name):
     assert_same_loop(name, v0_13_0.read_loop_result(), expected)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", v0_13_0.SEARCHES)
 def test_search_keeps_its_complete_and_pruned_trials_and_runs_only_the_others(name):
     """A later version may choose other points after the preempted trial."""

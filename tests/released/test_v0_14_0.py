@@ -38,6 +38,7 @@ def assert_goes_on(found, expected):
     assert counts[was_timed].all()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", v0_14_0.FITS)
 def test_preempted_run_opens_whole_and_trains_on_the_samples_that_were_left(name):
     expected = unpack_run(FOLDER, "fits", name)
@@ -45,6 +46,7 @@ def test_preempted_run_opens_whole_and_trains_on_the_samples_that_were_left(name
     assert_goes_on(v0_14_0.fit(name), expected)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", [name for name in v0_14_0.FITS if name not in (*COUNTING, PACED)])
 def test_preempted_run_has_the_state_of_its_optimizer_its_schedule_and_its_rules(name):
     """The weights and rates after the resume depend on that state."""
@@ -60,6 +62,7 @@ def test_run_with_a_split_keeps_its_rows_if_the_files_come_in_another_order(monk
     assert [count == "0" for count in found["trained"]] == [count == "0" for count in expected["trained"]]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", COUNTING)
 def test_run_whose_scheduler_counted_updates_keeps_its_schedule_and_its_optimizer(name):
     """Its steps wait for no worker, so the weights are only close to those of the release."""
@@ -87,6 +90,7 @@ def test_run_that_did_not_wait_for_a_slow_worker_keeps_its_rate_and_its_optimize
     assert read_adam_steps() == sum(result["updates"])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", v0_14_0.FITS)
 def test_finished_run_gives_its_result_again_and_trains_a_further_epoch(name):
     expected = unpack_run(FOLDER, "finished", name)
@@ -158,6 +162,7 @@ def test_search_keeps_its_trials_and_trains_only_the_epochs_that_were_left(name)
     assert result["epochs_begun"] == expected["epochs_begun"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", v0_14_0.EXPERIMENTS)
 def test_experiment_is_plotted_and_completed_and_loses_no_result(name):

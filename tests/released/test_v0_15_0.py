@@ -28,6 +28,7 @@ def assert_goes_on(found, expected, stored_epochs):
     assert_close(found["result"], expected["result"])
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", AS_RELEASED)
 def test_preempted_run_opens_whole_and_trains_on_the_samples_that_were_left(name):
     expected = unpack_run(FOLDER, "fits", name)
@@ -35,6 +36,7 @@ def test_preempted_run_opens_whole_and_trains_on_the_samples_that_were_left(name
     assert_goes_on(v0_15_0.fit(name), expected, stored_epochs=1)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", AS_RELEASED)
 def test_finished_run_gives_its_result_again_and_trains_a_further_epoch(name):
     expected = unpack_run(FOLDER, "finished", name)
@@ -42,6 +44,7 @@ def test_finished_run_gives_its_result_again_and_trains_a_further_epoch(name):
     assert_goes_on(v0_15_0.fit(name, epochs=EPOCHS + 1), expected["extended"], stored_epochs=EPOCHS)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("kind", "epochs"), [("fits", EPOCHS), ("finished", EPOCHS + 1)])
 def test_run_without_the_buffers_of_its_loss_opens_whole_and_trains_on_as_one_worker_does(kind, epochs, monkeypatch):
     expected = unpack_run(FOLDER, kind, "loss_with_buffers")

@@ -18,6 +18,7 @@ def cases(names):
     return [pytest.param(name, marks=WITH_KERAS if name.startswith("keras") else ()) for name in names]
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("name", cases(v0_1_0_second.FITS))
 @pytest.mark.usefixtures("averaged_statistics")
 def test_checkpoint_resumes_to_the_released_result(name):

@@ -12,6 +12,7 @@ from tests.support.loops import warnings_of_nnlo
 pytestmark = pytest.mark.usefixtures("inputs")
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(("name", "workers"), [*((name, 3) for name in v0_7_0.FITS), ("sizes_gathered", 2)])
 def test_fit_resumes_to_the_result_of_the_releases_unbroken_run(name, workers):
     expected = unpack_run(v0_7_0.FOLDER, "fits", name)

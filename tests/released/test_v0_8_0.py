@@ -16,6 +16,7 @@ pytestmark = pytest.mark.usefixtures("inputs")
 END_BYTES = 34
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(("name", "workers"), [*((name, 3) for name in v0_8_0.FITS), ("chunks", 2), ("load_data", 1)])
 def test_fit_resumes_within_an_epoch_to_the_result_of_the_releases_unbroken_run(name, workers):
     expected = unpack_run(v0_8_0.FOLDER, "fits", name)

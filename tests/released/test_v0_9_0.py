@@ -21,6 +21,7 @@ from tests.support.loops import warnings_of_nnlo
 pytestmark = pytest.mark.usefixtures("inputs")
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(("name", "workers"), [*((name, 3) for name in v0_9_0.FITS), ("chunks", 2), ("load_data", 1)])
 def test_fit_resumes_within_an_epoch_to_the_result_of_the_releases_unbroken_run(name, workers):
     expected = unpack_run(v0_9_0.FOLDER, "fits", name)

@@ -3,7 +3,8 @@
 `--all-cases` turns both off.
 
 A keyword of the mark keeps a single value of that parameter: `sampled(mpi="mpich")`. A number keeps at most so many
-cases: `sampled(4)`. That form may also stand on a body. Every run selects the same cases.
+cases: `sampled(4)`. That form and `sweep` may also stand on a body.
+Every run selects the same cases.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ def _find_beyond_limits(items: list[pytest.Item]) -> set[pytest.Item]:
     for item in items:
         body = list_params(item).get("body")
         mark = item.get_closest_marker("sampled")
-        if isinstance(body, Body) and body.most_cases:
+        if isinstance(body, Body) and body.most_cases is not None:
             tests[item.path, body.name.partition("[")[0], body.most_cases].append(item)
         elif mark and mark.args:
             tests[item.path, item.originalname, mark.args[0]].append(item)

@@ -148,7 +148,7 @@ def assert_equal(outcome: Outcome, expected: Outcome) -> None:
     assert not faults, "; ".join(faults)
 
 
-@pytest.mark.sampled(22)
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("mode", MODES, ids=[mode.name for mode in MODES])
 @pytest.mark.parametrize("feature", FEATURES, ids=[feature.name for feature in FEATURES])
 def body_one_master_equals_a_plain_loop(comm: MPI.Intracomm, mode: Mode, feature: Feature) -> None:
@@ -157,7 +157,7 @@ def body_one_master_equals_a_plain_loop(comm: MPI.Intracomm, mode: Mode, feature
         assert_equal(outcome, train_plainly(feature, mode.rule, mode.workers, mode.options.get("sync_every", 1)))
 
 
-@pytest.mark.sampled(44)
+@pytest.mark.sampled(1)
 @parametrize(list_compared())
 def body_layout_equals_one_master(
     comm: MPI.Intracomm, mode: Mode, layout: Layout, transport: str, feature: Feature
@@ -171,7 +171,7 @@ def body_layout_equals_one_master(
     assert_equal(outcome, expected)
 
 
-@pytest.mark.sampled(7)
+@pytest.mark.sampled(1)
 @parametrize(list_kinds())
 def body_kind_of_model_has_its_best_weights_and_resumes(
     comm: MPI.Intracomm, mode: Mode, layout: Layout, transport: str, feature: Feature

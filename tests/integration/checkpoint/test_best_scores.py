@@ -191,6 +191,7 @@ def test_another_val_batch_changes_the_score_of_a_summed_loss(caplog):
         assert (RESCORED in caplog.text) == (size == 20)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("changes", "said"),
     [

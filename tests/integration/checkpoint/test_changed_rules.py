@@ -90,6 +90,7 @@ def test_early_stopping_on_another_metric_starts_anew(comparison, first_job, cap
     assert "loss, and now goes by the lowest val_loss, so it starts anew" in caplog.text
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(("step", "is_added"), [(1, False), (-1, False), (1, True)])
 def test_a_class_of_the_user_may_be_named_as_a_rule(step, is_added, first_job):
     class Own(nnlo.Callback):
@@ -231,7 +232,7 @@ def describe_course(history):
     return [entry["lr"] for entry in history["epochs"]], history["stop_reason"]
 
 
-@pytest.mark.sampled(6)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("first_epochs", [4, 5, 8])
 @pytest.mark.parametrize("ranks", [{}, {"split_batches": False, "mode": "allreduce", "batch": 20}])
 @pytest.mark.parametrize(
@@ -272,6 +273,7 @@ def test_an_extra_validation_still_gives_the_best_weights():
     assert history["best_weights"]["epoch"] == 3
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*conditioned on metric")
 @pytest.mark.parametrize("val_data", [WORSENING, (X, 0.2 * Y)])

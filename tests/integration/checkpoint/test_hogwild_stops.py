@@ -61,6 +61,7 @@ def check_statistics(model: Normalized) -> None:
     assert model.norm.running_mean.item() == pytest.approx((uses @ torch.from_numpy(X) / uses.sum()).item())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("sync_every", [1, 3])
 @pytest.mark.parametrize("cause", STOPS)
 def test_each_sample_counts_once_in_each_epoch(cause: str, sync_every: int, tmp_path: Path) -> None:
@@ -74,6 +75,7 @@ def test_each_sample_counts_once_in_each_epoch(cause: str, sync_every: int, tmp_
     check_statistics(model)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("first", [10, BATCHES - 1, BATCHES])
 def test_more_rounds_repeat_no_batch(first: int, tmp_path: Path) -> None:
     model, _ = learn(rounds=first, checkpoint=tmp_path)

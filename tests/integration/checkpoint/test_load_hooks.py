@@ -154,6 +154,7 @@ def test_a_hook_that_changes_no_tensor_keeps_its_flags(way, saved):
     assert model.count_flags() == 4
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("build", HOOKED)
 def test_hooks_leave_a_resume_exact(way, build, saved, caplog):

@@ -67,6 +67,7 @@ def test_other_model_params_are_refused_and_defaults_may_be_spelled_out(caplog):
     assert "the saved run had" not in caplog.text
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("flags", ["--ema 0.5", "--mode allreduce --weights first.pt", "--mode dsgd"])
 def test_predict_and_evaluate_take_stored_params_and_weights(flags, caplog):
     model = runpy.run_path("net.py")["get_model"]("Tanh", 5).eval()

@@ -45,7 +45,7 @@ def learn(speed: int, options: dict[str, Any], size: int = 4, epochs: int = 2, *
     return train_here(world, data, algo_of(options), network, epochs=epochs, val=val, seed=5, **more)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", WAYS)
 def test_it_is_repeated_bit_for_bit(way: str, tmp_path: Path) -> None:
     options, file = WAYS[way], tmp_path / "r"
@@ -112,6 +112,7 @@ def test_a_run_that_deviates_is_reported(tmp_path: Path) -> None:
         learn(2, sgd(), replay=file)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("at_once", [False, True])
 @pytest.mark.parametrize("way", STOPPED_WAYS)
 def test_a_replay_that_stops_early_deviates(way: str, at_once: bool, tmp_path: Path) -> None:
@@ -125,6 +126,7 @@ def test_a_replay_that_stops_early_deviates(way: str, at_once: bool, tmp_path: P
             run(2, replay=tmp_path / "r", checkpoint=tmp_path / str(samples), callbacks=[stop])
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("options", "codes", "said"),
     [
@@ -158,6 +160,7 @@ def test_a_stop_before_the_end_of_a_record_without_weights_gets_a_warning(
     assert "the run has stopped before its record, after 9 messages" in caplog.text
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("more", "said"),
     [

@@ -121,6 +121,7 @@ def test_a_signalled_fit_resumes_and_then_removes_its_checkpoint(name: dict[str,
     assert not list_folders(tmp_path)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("what", ["synchronous", "one worker, easgd", "allreduce", "local", "vote"])
 def test_other_modes_resume_bit_for_bit(what: str, tmp_path: Path) -> None:
     size, options = EXACT[what]
@@ -336,6 +337,7 @@ def test_a_record_with_rescue_checkpoints_replays_without_output(
     assert same_bits(train(2, replay=tmp_path / "record"), recorded)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("mode", ["downpour", "allreduce", "dsgd"])
 def test_a_folder_gets_every_long_epoch(mode: str, tmp_path: Path) -> None:
     world = VirtualWorld(4, costs=Costs(compute=2.0))
@@ -343,6 +345,7 @@ def test_a_folder_gets_every_long_epoch(mode: str, tmp_path: Path) -> None:
     assert [int(SavedCheckpoint(path).manifest["epoch"]) for path in kept_in(tmp_path)] == [1, 2, 3]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("interval", [None, 5])
 @pytest.mark.parametrize("mode", ["downpour", "allreduce", "dsgd"])
 def test_keep_best_keeps_the_best_epoch_whatever_the_interval(mode: str, interval: int | None, tmp_path: Path) -> None:

@@ -43,7 +43,7 @@ def test_after_every_step_it_goes_on_bit_for_bit(what: str, tmp_path: Path) -> N
     assert epochs == sorted(epochs) and any(epoch % 1 for epoch in epochs), "none was within an epoch"
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("optimizer", ["momentum", "adagrad"])
 @pytest.mark.parametrize("shares", [(True, False), (False, True, False)], ids=str)
 def test_with_and_without_shared_memory_in_turn(optimizer: str, shares: Sequence[bool], tmp_path: Path) -> None:
@@ -80,7 +80,7 @@ def once(size: int, epochs: int, faults: Sequence[Fault] = (), seed: int = 0, **
     return train_here(world, data, algo, lambda: OneHot(ONE_HOT), epochs=epochs, **options)
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("masters", [1, 3])
 @pytest.mark.parametrize("after", [2, 3, 6])

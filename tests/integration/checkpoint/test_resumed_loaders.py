@@ -42,6 +42,7 @@ def test_the_loader_of_torchdata_resumes_exactly(has_generator, samples, tmp_pat
     assert_resumes_exactly(make_loader, tmp_path, samples)
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize(("samples", "warnings"), list(zip(STOPS[1:], [1, 1, 0], strict=True)))
 @pytest.mark.parametrize("make_loader", [loaders.Counting, loaders.Unsavable, loaders.Refusing, loaders.make_unseeded])
 def test_another_order_within_an_epoch_gets_one_warning(make_loader, samples, warnings, tmp_path):

@@ -49,6 +49,7 @@ def stop_by(cause: str) -> dict[str, Any]:
     return {"callbacks": [StopAtValidation()]} if cause == "callback" else {"target_metric": "val_loss,<,100"}
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("layout", EXACT)
 def test_a_resume_after_a_stop_gives_the_same_bits(layout: str, tmp_path: Path) -> None:
     stopped = learn(*EXACT[layout], checkpoint=tmp_path, **stop_by("callback"))
@@ -71,7 +72,7 @@ def test_more_epochs_of_a_finished_pipeline_give_the_same_bits(layout: str, tmp_
     assert same_bits(resumed.state, learn(*EXACT[layout]).state)
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("cause", ["callback", "target"])
 @pytest.mark.parametrize("layout", UNDER_WAY)
 def test_updates_under_way_are_trained_after_the_resume(layout: str, cause: str, tmp_path: Path) -> None:

@@ -148,7 +148,7 @@ WAYS: tuple[dict[str, object], ...] = (
 )
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("seed", range(44))
 def test_whoever_dies_when_the_others_do_every_sample_once(seed: int) -> None:
     """Workers die at random steps, messages and notice take random times: training ends, and each sample is counted."""
@@ -237,6 +237,7 @@ class Doomed(VirtualWorld):
         self.at(moment, lambda: self.die(self.processes[peer]))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", [{}, {"mode": "allreduce"}])
 @pytest.mark.parametrize("restores", [False, True])
 def test_a_worker_may_die_at_any_moment_of_the_start(way: dict[str, Any], restores: bool, tmp_path: Path) -> None:

@@ -61,7 +61,7 @@ def trained(dying: dict[int, float], **algo: Any) -> tuple[Any, list[tuple[int, 
     return run, watched.seen
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("peer", [1, 2, 3, 4])
 @pytest.mark.parametrize("part", range(8))
 def test_no_round_counts_twice_or_is_forgotten(part: int, peer: int) -> None:

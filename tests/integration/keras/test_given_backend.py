@@ -85,6 +85,7 @@ def test_an_unset_variable_stays_unset(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "KERAS_BACKEND" not in os.environ
 
 
+@pytest.mark.sweep
 @pytest.mark.slow
 def test_a_late_import_of_keras_gets_torch_and_so_do_child_processes() -> None:
     Path("late.py").write_text(KERAS_FILE)

@@ -208,6 +208,7 @@ def test_a_callback_saves_the_state_of_a_worker_in_its_process():
     torch.testing.assert_close([part.value for part in saved], [part.value for part in model.optimizer.variables])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("workers", [1, 3])
 def test_an_extended_run_has_the_rates_and_the_best_weights_of_keras(workers):
     def callbacks():
@@ -404,6 +405,7 @@ def test_nnlo_does_not_import_keras():
     assert subprocess.run([sys.executable, "-c", program]).returncode == 0
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("masks", "settings", "options"),
     [

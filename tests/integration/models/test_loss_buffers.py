@@ -47,6 +47,7 @@ class Reset(nnlo.Callback):
         self.loss.mean.zero_()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("ranks", [3, 1, 4])
 @in_both_places
 @pytest.mark.parametrize("make_loss", LOSSES)
@@ -68,7 +69,7 @@ def test_micro_batches_change_the_buffers_of_a_gathered_loss_once(ranks):
     assert_plain(found, train_plainly(make_loss=ClassCounts))
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("before", "after"), [(3, 3), (1, 1), (1, 3), (3, 1)])
 @in_both_places
 @pytest.mark.parametrize("make_loss", LOSSES)
@@ -81,6 +82,7 @@ def test_a_resume_gives_the_unbroken_run(tmp_path, make_loss, in_step, before, a
     assert_plain(fit(comm=world(after), callbacks=[Preempt(at=0)], **options), expected)  # the finished run
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", ["downpour", "easgd", "local", "dsgd"])
 def test_a_named_mode_resumes_with_the_buffers_and_with_another_loss(tmp_path, mode):
     options = {"mode": mode, "checkpoint": tmp_path, "restore": "auto"}
@@ -111,6 +113,7 @@ def test_a_resume_gives_a_constant_buffer_its_values_back(tmp_path):
     assert ["'<loss>.temperature' gets the saved run's values" in text for text in found[2]["warnings"]] == [True]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("ranks", [1, 3])
 @pytest.mark.parametrize("make_loss", LOSSES)
 def test_the_best_weights_come_with_their_buffers(make_loss, ranks):
@@ -157,6 +160,7 @@ def test_a_fixed_teacher_stays_out_of_checkpoints(tmp_path):
     assert teacher[0].running_mean.tolist() == [1] * 6
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_each_trial_of_a_search_starts_with_the_given_buffers(ranks):
     def make_model(unused):

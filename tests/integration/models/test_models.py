@@ -103,7 +103,7 @@ def test_the_weights_are_those_of_a_plain_loop(workload, way):
         torch.testing.assert_close(dict(model.named_buffers()), dict(expected.named_buffers()), atol=1e-5, rtol=0)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 def test_split_batches_give_the_weights_of_one_process(workload):
     expected = train_plainly(workload, rows_of_steps(1, {"split_batches": True}))
     options = {"mode": "allreduce", "split_batches": True, "sync_batchnorm": workload.has_batch_norm}

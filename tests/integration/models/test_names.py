@@ -158,6 +158,7 @@ def test_a_further_training_keeps_the_order(ranks, caplog):
     assert "by position" not in caplog.text
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("split", ["", "--train-split 0.75"])
 @pytest.mark.parametrize("start", ["--restore saved --epochs 2", "--weights net_t_weights.pt --epochs 1"])
 def test_a_run_goes_on_in_the_order_of_the_stored_run(start, split, tmp_path, monkeypatch, capfd):
@@ -227,6 +228,7 @@ def check_predictions():
         torch.testing.assert_close(torch.tensor(file["predictions"][()]), model(torch.tensor(X)))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "weights", ["--weights net_t_weights.pt", "--weights net_t_weights.safetensors", "--restore saved"]
 )
@@ -278,6 +280,7 @@ def test_reordered_coordinates_are_refused_but_not_another_region(use):
     assert fit((40.0, 50.0, 60.0))["epochs"]
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "orders"),

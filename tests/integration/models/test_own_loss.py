@@ -94,6 +94,7 @@ def assert_warned(model, *batches, **options):
     assert "nnlo.gather((output, labels))" in warnings[0]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("task", EXACT)
 def test_a_sum_of_means_is_exact(task):
     assert_exact(*task())
@@ -163,6 +164,7 @@ def test_a_small_term_of_training_mode_counts_in_parts_of_one_and_is_noticed_in_
     assert_warned(MaskedRegression(), batch, micro_batch=2)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_dropout_before_a_head_of_zeros_raises_no_false_alarm(dtype):
     """As with a fresh adapter, the loss is the same under any seed, and the gradient is not."""

@@ -108,6 +108,7 @@ def test_a_sum_that_only_the_loss_of_validation_reads_is_state():
     assert_plain(fit(make_loss=ShiftedInValidation, comm=world(3)), train_plainly(make_loss=ShiftedInValidation))
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("ranks", [3, 1, 2])
 @pytest.mark.parametrize("layer", [*LAYERS, Mean, AverageAfterWarmUp])
 def test_training_and_validation_equal_a_plain_loop(layer, ranks):
@@ -116,6 +117,7 @@ def test_training_and_validation_equal_a_plain_loop(layer, ranks):
     assert is_whole(found[2]) == (ranks == 3 and layer is not WarmUp)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("layer", [Scratch, Recurrent, Meters])
 def test_caches_and_rows_of_samples_stay_with_their_workers(layer):
     found = fit(layer, comm=world(3))
@@ -129,7 +131,7 @@ def test_a_worker_that_computes_all_batches_sends_no_cache():
     assert sorted(read_extra(model)) == ["nnlo.attribute.0.1.rows", "nnlo.attribute.0.1.total"]
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("before", "after"), [(3, 3), (1, 1), (1, 3), (3, 1), (3, 4)])
 @pytest.mark.parametrize("layer", LAYERS)
 def test_a_resume_gives_the_unbroken_run(tmp_path, layer, before, after):
@@ -145,6 +147,7 @@ def test_the_workers_that_a_resume_adds_start_from_the_first_workers_attributes(
     assert_plain(fit(WarmUp, restore=tmp_path, comm=world(3)), train_plainly(WarmUp))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("options", [{}, {"mode": "downpour"}], ids=["default", "downpour"])
 @pytest.mark.parametrize("layer", LAYERS)
 def test_the_best_weights_come_with_their_attributes(layer, options):

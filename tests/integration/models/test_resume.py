@@ -63,6 +63,7 @@ def train(ranks, options, is_killed=False, **checkpoints):
     return model.state_dict(), [(entry["loss"], entry["val_loss"]) for entry in history["epochs"]]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("ranks", "options"), [(2, {}), (3, {"synchronous": True}), (3, {"mode": "allreduce"})])
 def test_a_killed_training_resumes_to_the_same_bits(tmp_path, ranks, options):
     expected, losses = train(ranks, options)

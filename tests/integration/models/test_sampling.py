@@ -73,6 +73,7 @@ def list_warnings(caplog):
     return [record.message for record in caplog.records if record.levelno >= logging.WARNING]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["gan", "gan3d"])
 def test_the_generator_is_exported_and_sampled_and_the_discriminator_is_named(name, caplog):

@@ -22,6 +22,7 @@ X = torch.randn(48, 4, generator=torch.Generator().manual_seed(0), dtype=torch.f
 Y = X[:, :2] * X[:, 2:]
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("kind", table.KINDS)
 @pytest.mark.parametrize("cause", table.ON_ONE_RANK)
 def test_one_rank_gives_the_model_of_a_plain_loop(cause, kind, tmp_path):
@@ -150,6 +151,7 @@ def make_target_step(model):
     return step, target
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("make_step", [make_teacher_step, make_target_step])
 @pytest.mark.parametrize(("before", "after"), [(1, 1), (2, 2), (1, 2)])
 def test_rank_0_validates_and_returns_with_the_teacher_also_after_a_resume(make_step, before, after, tmp_path):
@@ -238,6 +240,7 @@ STEPS = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("ranks", [1, 3])
 @pytest.mark.parametrize("name", STEPS)
 def test_a_resume_restores_what_the_loss_depends_on(name, ranks, tmp_path):
@@ -427,6 +430,7 @@ class ReadLater(nn.Module):
         return x / self.average if self.training and self.read_step() >= self.first_step else x
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("first_step", [2, 14])
 def test_a_log_that_is_read_later_ends_the_run_with_a_line_that_cures_it(first_step):
     def build():
@@ -512,6 +516,7 @@ class Positions(nn.Module):
         return x + self.ones
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("layer", "samples", "needs_whole"),
     [(Carrier, 48, False), (Carrier, 47, True), (CarrierInBuffer, 48, False), (Bank, 48, True), (Positions, 47, False)],

@@ -92,6 +92,7 @@ def test_the_others_go_on_without_a_lost_worker():
     assert same_bits(parts.state, whole.state)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("before", "after"), [(SMALL, SMALL), (0, SMALL), (SMALL, 0)])
 def test_a_run_resumes_exactly(before, after, tmp_path):
     train(3, before, checkpoint=tmp_path)

@@ -27,6 +27,7 @@ def world(workers: int) -> VirtualWorld:
     return VirtualWorld(workers + 1, costs=Costs(compute=lambda peer, samples: 1e-3 * samples * (1 + peer % 3)))
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("name", SAME)
 @pytest.mark.parametrize("last", [(), (4, 2, 1, 1), (4,)], ids=str)
 def test_m_workers_are_one_process(last: tuple[int, ...], name: str) -> None:

@@ -49,6 +49,7 @@ def fit_long_rounds(validates=True, **options):
 LOCAL = {"mode": "local", "cycle_data": True, "worker_optimizer": "sgd", "worker_optimizer_params": {"lr": 0.01}}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "options",
     [LOCAL, LOCAL | {"model_accuracy": True}, {"mode": "allreduce", "cycle_data": True}, {"mode": "dsgd"}],

@@ -250,7 +250,7 @@ def test_what_a_mode_cannot_have(mode: str, options: dict[str, Any], message: st
         Nodes(mode, 5, **options)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", ["dsgt", "dinno", "choco", "dsgd"])
 @pytest.mark.slow
 def test_after_a_loss_what_was_kept_of_others_begins_anew(mode: str) -> None:

@@ -52,7 +52,7 @@ def test_a_stalled_node_holds_up_the_others_by_their_distance(checkpoints: bool,
     assert [sum(time < 100 for time in times) for times in begun.values()] == [4, 4, 5, 6, 7, 6, 5, 4]
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{}, {"target_metric": "val_loss,<,9"}])
 @pytest.mark.parametrize("graph", ["cycle", "none", "one-peer-exponential"])
 @pytest.mark.parametrize("data", DATA)

@@ -60,7 +60,7 @@ def test_dsgt_is_a_loop() -> None:
     assert torch.allclose(run.state["weight"][0], x.mean(0), rtol=0, atol=1e-13)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", MODES)
 def test_each_node_and_the_mean_are_validated(mode: str) -> None:
     """The mean of the nodes is what is left, and its figures are those of the run; those of the nodes stand beside."""
@@ -144,6 +144,7 @@ def test_a_gradient_that_is_not_finite_is_left_out(mode: str) -> None:
     assert all(run.last["ranks"][str(n)]["refused"] == 0 for n in (1, 3, 4, 5))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("sync_every", [1, 2])
 @pytest.mark.parametrize("mode", ["dsgd", "choco"])
 def test_such_a_batch_leaves_no_trace_in_the_buffers(mode: str, sync_every: int) -> None:
@@ -165,7 +166,7 @@ def test_weights_that_are_not_finite_end_the_job() -> None:
         train_here(VirtualWorld(1 + NODES), Own(batches([3] * NODES)), algo_of("dsgd", lr=1e300), linear, epochs=50)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("step", [0, 3, 7])
 def test_the_others_go_on_without_a_lost_node(mode: str, step: int) -> None:
@@ -188,7 +189,7 @@ def test_a_graph_that_there_cannot_be_is_refused_before_anything_runs() -> None:
 # Checkpoints.
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", MODES)
 def test_training_goes_on_bit_for_bit(mode: str, tmp_path: Path) -> None:
     x, y = labelled(200, 8, 4)
@@ -242,7 +243,7 @@ def test_a_rate_that_falls_with_the_rounds_is_in_the_history() -> None:
     assert [entry["lr"] for entry in run.history["epochs"]] == pytest.approx([rates[1], rates[3]])
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("seed", range(0, 130, 5))
 def test_the_first_node_may_die_as_it_reaches_a_sync_point(seed: int) -> None:
     """Rank 0 looks at what the others have then, and does not take that for what they have at the next point."""

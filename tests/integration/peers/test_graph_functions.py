@@ -82,6 +82,7 @@ def test_a_matrix_of_ones_is_the_complete_graph(mode: str) -> None:
     assert same_bits(learn(mode, lambda _: np.ones((NODES, NODES)), 3).state, learn(mode, "complete", 3).state)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", ["choco", "prox-pda", "next"])
 def test_it_resumes_where_the_graph_changes(mode: str, tmp_path: Path) -> None:
     learn(mode, drifting, 4, checkpoint=tmp_path)

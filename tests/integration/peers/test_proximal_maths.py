@@ -53,7 +53,7 @@ def test_two_nodes(mode: str, h: float, options: dict[str, Any], expected: list[
     assert np.array_equal(iterates(quadratics(mode, h, PAIR, **options), len(expected)), expected)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "options", "after_100", "after_300"),

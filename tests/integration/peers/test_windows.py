@@ -13,9 +13,11 @@ def options(request, monkeypatch):
     return {} if request.param == "one process" else {"comm": VirtualWorld(4)}
 
 
+@pytest.mark.sampled(1)
 def test_any_window_gives_the_plain_loop_with_a_scheduler_an_average_and_skipped_steps(options):
     windows.check_any_window([0, 5], **options)
 
 
+@pytest.mark.sampled(1)
 def test_a_run_that_has_skipped_a_step_resumes_within_an_epoch(options, tmp_path):
     windows.check_resume(tmp_path, **options)

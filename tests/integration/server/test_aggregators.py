@@ -126,7 +126,7 @@ def test_workers_without_a_batch_are_waited_for_no_more() -> None:
         check_as_flat(tree, flat, (3, 2, 1))
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("mode", "options"), SYNCHRONOUS)
 def test_synchronously_sums_do_not_depend_on_who_is_quick(mode: str, options: dict[str, Any]) -> None:
     """At an epoch's end the head may owe unlike answers to workers behind one master: one is told far ahead of another.
@@ -342,7 +342,7 @@ def test_others_take_over_from_a_worker_that_is_lost(mode: str, options: dict[st
     assert "3" not in run.last["ranks"] and run.history["outcome"] == "done"
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("mode", "options"), [SYNCHRONOUS[0], SYNCHRONOUS[7], ASYNCHRONOUS[0], ASYNCHRONOUS[3]])
 def test_a_stop_reaches_all(mode: str, options: dict[str, Any]) -> None:
     x, y = labelled(200)

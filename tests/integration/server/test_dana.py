@@ -209,6 +209,7 @@ def assert_close(model, expected):
     torch.testing.assert_close(model.state_dict(), expected.state_dict(), rtol=1e-10, atol=1e-12)
 
 
+@pytest.mark.sampled(7)
 @WORLDS
 @pytest.mark.parametrize(
     ("options", "settings", "clip"),
@@ -316,6 +317,7 @@ def measure_loss(model):
     return functional.mse_loss(model(x), y).item()
 
 
+@pytest.mark.sampled(1)
 @WORLDS
 @pytest.mark.parametrize(("before", "after"), [(3, 1), (3, 3), (2, 5)])
 def test_it_resumes_on_any_number_of_workers(world, before, after, tmp_path):

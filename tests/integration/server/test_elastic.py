@@ -48,6 +48,7 @@ def elastic(
     return w
 
 
+@pytest.mark.sampled(10)
 @pytest.mark.parametrize("order", ["after", "before"])
 @pytest.mark.parametrize("delta", [0.0, 0.5])
 @pytest.mark.parametrize(("workers", "together"), [(1, False), (2, False), (3, False), (1, True), (3, True)])

@@ -13,6 +13,7 @@ SAMPLES = FILES * ROWS
 ONE_SLOW = Costs(compute=lambda peer, samples: samples * (3e-3 if peer == 1 else 1e-3))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("world", "options"),
     [(VirtualWorld, {}), (on_one_host, {"mode": "gem"}), (VirtualWorld, {"sync_every": 3, "preloading": 1})],
@@ -43,6 +44,7 @@ def test_others_take_over_from_a_lost_worker():
     assert run.loads - FILES < 1.4 * FILES
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("workers", [4, 1, 6])
 def test_a_resumed_run_keeps_its_shares(workers, tmp_path):
     options = {"checkpoint": tmp_path / "saved", "restore": "auto"}

@@ -27,6 +27,7 @@ class AwaitedAfterEachStep(AlternatingRate):
         pass
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("is_shared", [False, True])
 @pytest.mark.parametrize("mode", MODES)
 def test_no_step_has_the_old_rate(mode: str, is_shared: bool) -> None:

@@ -64,12 +64,14 @@ def check_in_order(make_model, world, **options):
     return order
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ASYNCHRONOUS)
 def test_all_layers_follow_the_batches_in_the_order_of_the_steps(name):
     order = check_in_order(Norms, uneven_world(5), **ASYNCHRONOUS[name])
     assert len(order) < 2 * BATCHES if name == "stale" else len(order) == 2 * BATCHES
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [*list(ASYNCHRONOUS.values())[:3], {**DOWNPOUR, "hogwild": True}], ids=str)
 def test_workers_that_step_in_shared_memory_follow_the_batches_too(options):
     check_in_order(Norms, uneven_world(4, shared=True), **options)
@@ -79,6 +81,7 @@ def test_a_scripted_layer_follows_the_batches():
     check_in_order(lambda: torch.jit.script(single(nn.BatchNorm1d(CHANNELS))), uneven_world(4), **DOWNPOUR)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("ranks", "options"),
     [
@@ -120,6 +123,7 @@ def test_the_batches_of_a_synchronous_step_count_alike(ranks, options):
     torch.testing.assert_close(model[0].running_var, expected)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{"mode": "dsgt"}, {"mode": "choco", "compress": "sign", "sync_every": 2}], ids=str)
 def test_the_nodes_of_a_graph_follow_the_batches_of_all(options):
     x, y = make_equal_samples()
@@ -160,6 +164,7 @@ class LookAlike(nn.Module):
         return x
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [SYNCHRONOUS, {"mode": "local", "sync_every": 2}], ids=str)
 def test_the_buffers_of_other_modules_are_averaged_beside_a_norm_as_without(options):
     data = make_data()
@@ -170,6 +175,7 @@ def test_the_buffers_of_other_modules_are_averaged_beside_a_norm_as_without(opti
     assert_same_statistics(*layers, tolerance=0)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("ranks", "options"), [(4, {"micro_batch": ROWS // 2}), (7, {"n_processes": 2})], ids=str)
 def test_a_batch_that_is_computed_in_parts_counts_once(ranks, options):
     def make_model():
@@ -255,6 +261,7 @@ def test_a_worker_of_a_collective_whose_update_is_not_finite_leaves_no_trace(opt
     assert_same_statistics(model, feed_in_order(single(nn.BatchNorm1d(CHANNELS)), x, [0] * (BATCHES - 1)))
 
 
+@pytest.mark.sweep
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [DOWNPOUR, {**DOWNPOUR, "pipeline": True}, {"lr": 0.01}], ids=str)
 def test_no_variance_gets_negative_on_64_workers(options):
@@ -305,6 +312,7 @@ def test_a_record_replays_with_the_statistics(tmp_path):
     assert_same_statistics(*models, tolerance=0)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["downpour", "easgd", "gem", "pipeline"])
 def test_keras_layers_follow_the_batches(name):
     keras = pytest.importorskip("keras")

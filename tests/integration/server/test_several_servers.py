@@ -101,6 +101,7 @@ class Decayed(Built):
         return [{"params": [each for each in model.parameters() if each.dim() == 1], "weight_decay": 0.0}]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("algo", [SGD, {"optimizer": "adamw", "lr": 0.01}], ids=["sgd", "adamw"])
 def test_fused_steps_of_parameter_groups_give_the_same_bits(algo: dict[str, Any]) -> None:
     def weights(servers: int) -> dict[str, Tensor]:
@@ -136,6 +137,7 @@ class Meddler(Callback):
         self.seen.append(nn.utils.parameters_to_vector(self.manager.model.parameters()).detach())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("workers", "algo"), [(3, TOGETHER), (1, SGD), (1, {**SGD, "clip_value": 0.02})], ids=["together", "alone", "both"]
 )
@@ -154,6 +156,7 @@ def test_teams_and_replays(tmp_path: Path) -> None:
     assert same_bits(learn(3, 3, SGD, other, replay=tmp_path / "order").state, recorded.state)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("algo", [{**SGD, "max_staleness": 1}, {**TOGETHER, "backup_workers": 1}, {"mode": "gem"}])
 def test_rejected_updates_reach_no_slice_and_samples_count_once(algo: dict[str, Any]) -> None:
     x, y = labelled(SAMPLES)
@@ -166,7 +169,7 @@ def test_rejected_updates_reach_no_slice_and_samples_count_once(algo: dict[str, 
     assert run.last["bytes_up"] > updates * 4 * run.history["parameters"]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("hangs", [False, True], ids=["dies", "hangs"])
 @pytest.mark.parametrize("algo", [TOGETHER, SGD, {**SGD, "aggregate": 2}], ids=["together", "alone", "aggregate"])
 def test_a_worker_ends_between_two_slices(algo: dict[str, Any], hangs: bool, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -293,6 +296,7 @@ def summing(model: nn.Module) -> torch.optim.Optimizer:
     return torch.optim.Adagrad(model.parameters(), initial_accumulator_value=0.1)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("optimizer", ["rprop", "asgd", summing])
 def test_servers_divide_an_optimizer_whose_state_does_not_start_at_zero(optimizer: Any, tmp_path: Path) -> None:
     algo = {"optimizer": optimizer, "synchronous": True}
@@ -340,6 +344,7 @@ def test_scale_auto_counts_the_workers_and_aggregates_on_every_slice() -> None:
     assert run.state["first.1.num_batches_tracked"] == EPOCHS * SAMPLES // BATCH
 
 
+@pytest.mark.sweep
 def test_workers_of_several_servers_share_a_slow_validation() -> None:
     def run(servers: int) -> Run:
         world = VirtualWorld(servers + 2, costs=Costs(compute=1e-3, offload=1e-3))

@@ -55,7 +55,7 @@ def lasting(entry: Any) -> Any:
     return [lasting(one) for one in entry] if isinstance(entry, list) else entry
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("workers", [1, 2, 3, 6])
 @pytest.mark.parametrize("mode", MODES)
 def test_same_weights_and_history(mode: str, workers: int) -> None:
@@ -73,6 +73,7 @@ def test_the_master_takes_the_first_and_the_last_step_of_an_epoch(monkeypatch: p
     assert versions == [0, 9, 10, 19]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("mode", MODES)
 def test_a_refused_update_is_left_out(mode: str) -> None:
     x = X.copy()

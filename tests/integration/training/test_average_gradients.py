@@ -87,6 +87,7 @@ RIGHT = {
 }
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("name", [*WRONG, *RIGHT])
 def test_only_a_change_that_depends_on_the_ranks_gets_one_warning(name):
     assert count_warnings(changing((WRONG | RIGHT)[name]), epochs=1) == (name in WRONG)

@@ -35,7 +35,7 @@ def list_shares(history):
     return [entry["shares"] for entry in history["batch_shares"]]
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", range(len(FORMS)))
 def test_shares_that_change_at_random_are_one_process(seed, tmp_path):
     case = Case(seed, tmp_path)

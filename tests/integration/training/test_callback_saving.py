@@ -28,6 +28,7 @@ def read_each_epoch(model, read, **options):
     return results
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(("workers", "mode"), [(1, None), (1, "downpour"), (2, "downpour")])
 @pytest.mark.parametrize("given", [Adam, NAdam, partial(SGD, lr=0.1, momentum=0.9), with_groups])
 def test_the_optimizers_state_dict_is_that_of_a_plain_loop(given, workers, mode):
@@ -45,6 +46,7 @@ def test_the_optimizers_state_dict_is_that_of_a_plain_loop(given, workers, mode)
         assert saved[epoch]["param_groups"] == plain.state_dict()["param_groups"]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("hook", HOOKS)
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_by_default_a_hook_gets_the_state_of_the_workers(name, hook, caplog):

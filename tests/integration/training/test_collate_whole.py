@@ -49,7 +49,7 @@ def fit(world, loader, step, **options):
     return model.state_dict(), history
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("collation", COLLATIONS)
 @pytest.mark.parametrize("form", LOADERS)
 def test_workers_with_shares_resume_as_one_process(form, collation, tmp_path):
@@ -65,6 +65,7 @@ def test_workers_with_shares_resume_as_one_process(form, collation, tmp_path):
     assert_same_training(resumed, alone)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("form", ["dataset", "processes"])
 def test_shares_may_change_and_a_worker_may_be_lost(form):
     collate, loss = COLLATIONS["random"]

@@ -83,6 +83,7 @@ def test_an_option_changes_the_result_or_is_refused_or_warned_of():
         assert list_ignored() == []
 
 
+@pytest.mark.sweep
 @pytest.mark.slow
 @pytest.mark.timeout(900)  # up to 150 cases, each of which trains several times
 @pytest.mark.parametrize("thirds", [1, pytest.param(3, marks=pytest.mark.sweep)])
@@ -128,7 +129,7 @@ def test_augmentation_is_that_of_one_process():
     assert (faults, counts["one process"], counts["resumed"]) == ([], 2, 1)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "case",

@@ -155,7 +155,7 @@ OTHER_PATHS = {
 }
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("step", [3, 5])
 @pytest.mark.parametrize("habit", ["plateau", "one cycle and ema", "fine-tuning"])
 @pytest.mark.parametrize("path", ["messages", "synchronous in shared memory", "allreduce", "easgd", "graph"])
@@ -183,6 +183,7 @@ class AfterEpoch(Callback):
         self.change(self.manager)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("path", OTHER_PATHS)
 def test_frozen_weights_are_not_moved_by_averaging(path):
     callback = AfterEpoch(lambda manager: manager.model[0].requires_grad_(False))
@@ -190,7 +191,7 @@ def test_frozen_weights_are_not_moved_by_averaging(path):
     assert torch.equal(callback.weights[0], callback.weights[-1])
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "options",
     [{}, {"mode": "allreduce"}, {"mode": "sign"}, {"mode": "vote"}, {"mode": "gem", "optimizer": None}],
@@ -292,6 +293,7 @@ def test_what_cannot_work_is_refused_before_training(options, message):
         learn(*PATHS["allreduce"](), **options)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("lost", [1, 2])
 @pytest.mark.parametrize("options", [{"synchronous": True}, {"mode": "allreduce"}], ids=str)
 def test_workers_follow_after_another_is_lost(options, lost):
@@ -343,6 +345,7 @@ def test_the_rate_after_the_last_step_is_not_checked(path, habit, tmp_path):
     torch.testing.assert_close(run.state, plain.model.state_dict())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("path", ["allreduce", "shared memory"])
 def test_a_bad_rate_is_refused_only_if_the_training_goes_on(path, tmp_path):
     def train(epochs, **options):

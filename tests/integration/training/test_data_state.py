@@ -53,6 +53,7 @@ class Filling:
         yield from self.loader
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("ranks", [1, 3])
 @pytest.mark.parametrize("kind", ["dataset", "stream", "iterable", "micro-batches"])
 def test_loaders_may_share_a_buffer(kind, ranks):
@@ -66,6 +67,7 @@ def test_loaders_may_share_a_buffer(kind, ranks):
     assert_trains_as_plain_loop(load, **options, **({"comm": VirtualWorld(ranks)} if ranks > 1 else {}))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "settings",
     [

@@ -71,6 +71,7 @@ def test_an_empty_algo_trains_as_fit_does(options):
     assert_same(manage(nnlo.Algo(**options)).model, plain_loop())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "options", [{}, {"mode": "split"}, {"split_batches": True}, {"mode": "allreduce", "split_batches": True}], ids=str
 )
@@ -128,6 +129,7 @@ def test_shuffled_samples_have_one_order_on_any_ranks():
     assert_same(fit(4, (X, Y), batch=BATCH)[0], fit(1, (X, Y), batch=BATCH)[0])
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "options", [{"sync_every": 2}, {"bucket_mib": 1}, {"batch_shares": [3, 2, 1]}, {"scale": "off"}]
 )
@@ -136,6 +138,7 @@ def test_options_that_shared_batches_can_take_name_no_mode(options):
     assert (arguments["mode"], arguments["split_batches"]) == ("split", True)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "options",
     [
@@ -188,6 +191,7 @@ def test_data_that_shard_themselves_name_downpour_unless_batches_must_be_split()
         manage(nnlo.Algo(mode="split"), Shards(BATCH))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("first", [{}, {"mode": "downpour", "scale": "off"}])
 def test_a_checkpoint_names_its_algorithm(first, tmp_path):
     expected = fit(epochs=1, checkpoint=tmp_path, **first)[1]["arguments"]["mode"]
@@ -231,6 +235,7 @@ def test_an_empty_algo_takes_the_optimizer_of_a_compiled_keras_model():
     torch.testing.assert_close(manager.model(torch.tensor(x)), expected(x))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("is_old", "expected"), [(False, "split"), (True, "downpour")])
 @pytest.mark.parametrize("has_managers", [False, True])
 def test_a_resumed_search_names_the_algorithm_of_its_trials(has_managers, is_old, expected, tmp_path):

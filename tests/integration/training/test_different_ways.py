@@ -34,6 +34,7 @@ def check(way, data=None, every=1, **options):
     assert {name: epoch[name] for name in means} == pytest.approx(means, rel=1e-9)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("way", WAYS)
 def test_the_result_is_that_of_one_process(way):
     check(way)
@@ -50,7 +51,7 @@ def test_the_next_batch_is_divided_again():
     assert [sizes[number] for number in range(1, 6)] == [11, 4, 11, 4, 5]
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("way", ["last layer", "no loss", "no second loss"])
 @pytest.mark.parametrize("shares", [None, [1, 2, 2]])
 def test_buckets_may_have_left(way, shares):
@@ -108,12 +109,14 @@ DATA = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", DATA)
 def test_each_kind_of_data_gives_the_whole_batch(kind, tmp_path):
     data, options = DATA[kind](tmp_path)
     check("last layer", data, **options)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("buffer", [5, 22])
 def test_a_shuffled_file_is_read_again_through_a_small_buffer(buffer, tmp_path):

@@ -39,7 +39,7 @@ def read_way(log):
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script")
-@pytest.mark.sampled
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", PROGRAMS)
 @pytest.mark.parametrize("is_small", [True, False], ids=["global batch", "local batch"])
 def test_a_program_trains_as_in_a_plain_loop(name, is_small, log, monkeypatch):
@@ -245,6 +245,7 @@ NOISY = {
 }
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script")
 @pytest.mark.parametrize("name", NOISY)
 def test_noise_neither_costs_the_speed_nor_hides_a_difference(name, log):
@@ -284,7 +285,7 @@ def autocasting_step(model, batch):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("make", [resnet, Transformer])
 @pytest.mark.parametrize("precision", ["float32", "amp", "autocast", "bfloat16"])
 def test_rounding_does_not_cost_the_speed(make, precision, log):
@@ -357,6 +358,7 @@ def test_a_step_with_an_iterator_is_computed_whole_unless_it_gathers(gathers):
     assert ["the iterator step.factors" in text for text in history.get("warnings", [])] == [True] * (not gathers)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", LAYERS)
 def test_a_layer_with_further_state_stays_divided(kind, log):

@@ -45,6 +45,7 @@ def assert_as_plain(step, loader, epochs=1, **options):
     return warnings
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("make", [make_loader, make_sparse_loader])
 @pytest.mark.parametrize("name", IN_DOUBT)
 @pytest.mark.parametrize("options", [{}, {"gather_loss": False}], ids=["with a trial", "without"])
@@ -52,6 +53,7 @@ def test_a_step_in_doubt_is_computed_whole(name, make, options):
     assert_as_plain(as_step(IN_DOUBT[name]), make(), **options)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("name", OF_ONE_ROW)
 def test_a_masked_mean_with_one_row_stays_divided(name):
     sizes = set()
@@ -118,6 +120,7 @@ LOADERS = {
 }
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("kind", LOADERS)
 def test_the_first_trial_finds_positives_that_make_one_percent(kind, seed):

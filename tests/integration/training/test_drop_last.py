@@ -18,6 +18,7 @@ def fit(data, ranks=4, **options):
     return model.state_dict(), history
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("mode", list(MODES))
 def test_each_mode_trains_as_on_a_data_loader(mode, tmp_path):
     options = {"mode": mode, "lr": None, "seed": 1}
@@ -29,6 +30,7 @@ def test_each_mode_trains_as_on_a_data_loader(mode, tmp_path):
     torch.testing.assert_close(weights, expected)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("chunk_rows", "count", "options"),
     [

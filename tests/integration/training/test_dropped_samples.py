@@ -28,6 +28,7 @@ def check_against_plain_loop(loader: Any, workers: int, **options: Any) -> None:
     torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=1e-10, atol=1e-12)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("workers", [2, 3])
 @pytest.mark.parametrize("form", FORMS)
 def test_a_filter_of_corrupt_samples_stays_divided(form: str, workers: int, caplog: pytest.LogCaptureFixture) -> None:
@@ -35,12 +36,14 @@ def test_a_filter_of_corrupt_samples_stays_divided(form: str, workers: int, capl
     assert "whole" not in caplog.text
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("form", ["dict", "time first"])
 @pytest.mark.parametrize(("is_stream", "options"), [(True, {}), (False, {"micro_batch": 2})])
 def test_streams_and_micro_batches_are_filtered_too(form: str, is_stream: bool, options: dict[str, Any]) -> None:
     check_against_plain_loop(load(form, is_stream), 3, **options)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("form", FORMS)
 def test_further_epochs_without_corrupt_samples_collate_only_their_parts(form: str) -> None:
     def count_calls(epochs: int) -> int:
@@ -83,6 +86,7 @@ CHOICES = {
 }
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(("workers", "is_stream"), [(2, False), (3, False), (2, True)])
 @pytest.mark.parametrize("choice", CHOICES)
 def test_a_choice_that_the_first_batches_hide_is_collated_whole(choice: str, workers: int, is_stream: bool) -> None:

@@ -95,6 +95,7 @@ def test_a_step_with_its_own_optimizer_gathers_lists_while_a_worker_has_no_sampl
     assert_same_model(model, plain)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("workers", [1, 2, 3, 4])
 @pytest.mark.parametrize("micro_batch", [None, 1])
 def test_a_step_gets_random_batches_back(workers, micro_batch):

@@ -26,6 +26,7 @@ def test_each_pass_goes_on_from_the_order_that_the_last_has_left():
     assert orders[-4:] in ([FILES, FILES[::-1]] * 2, [FILES[::-1], FILES] * 2)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("samples", [2 * SAMPLES, 2 * SAMPLES + 24])
 @pytest.mark.parametrize("kind", kinds.RESUMABLE)

@@ -39,6 +39,7 @@ def in_all_hooks(action, changes_training=None):
     return type("Hooks", (nnlo.Callback,), hooks | {"changes_training": changes_training, "__module__": __name__})()
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("changes_training", [None, False])
 @pytest.mark.parametrize("path", PATHS)
 def test_each_hook_gets_the_model_as_the_validation_had_it(path, changes_training):

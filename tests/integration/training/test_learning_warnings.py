@@ -21,6 +21,7 @@ def fit_briefly(workers, **options):
     nnlo.fit(nn.Linear(2, 2), data, comm=VirtualWorld(1 + workers), verbose=False, **options)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(
     ("workers", "options", "cure"),
     [

@@ -71,6 +71,7 @@ def test_every_pattern_has_the_means_of_its_updates_and_the_same_result(world, o
     assert history["seconds"] == plain["seconds"] and "steps" not in plain
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{"synchronous": True}, {"mode": "allreduce"}, {"mode": "dsgd"}])
 def test_a_resumed_run_has_the_entries_of_an_undisturbed_one(options, tmp_path):
     options |= {"log_every": EVERY, "val_data": loops.batches(4), "epochs": 3}

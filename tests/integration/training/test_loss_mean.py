@@ -58,6 +58,7 @@ def test_no_mean_gets_one_warning(options, caplog):
     assert caplog.text.count(WARNING) == 1
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("options", "is_warned"),
     [
@@ -135,6 +136,7 @@ def pool(model, graphs):
     return torch.zeros_like(graphs.y).index_add(0, graphs.batch, model(graphs.x)), graphs.y
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("collate", "loss", "is_warned"),
     [
@@ -187,6 +189,7 @@ def make_remembering_loss():
     return loss
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("make_loss", [make_annealed_loss, make_iterating_loss, make_remembering_loss])
 def test_the_observation_changes_no_result(make_loss):
     observed = train(loss=make_loss())
@@ -200,6 +203,7 @@ def test_a_masked_mean_keeps_its_warning_with_a_vocabulary(caplog):
     assert caplog.text.count(WARNING) == 1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("count", "is_nested"), [(300, False), (300, True), (5000, False)])
 def test_the_trial_leaves_the_tensors_of_a_long_list_as_they_were(count, is_nested, caplog):
     def count_calls(**options):
@@ -257,6 +261,7 @@ class OwnLoss(nn.Module):
         return {"loss": 1e4 + self.term(output, labels)}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("recomputes", [False, True])
 @pytest.mark.parametrize("term", [mse, masked])
 def test_the_gradient_of_an_own_loss_is_compared_in_training_mode_without_dropout(term, recomputes, caplog):

@@ -56,11 +56,13 @@ def assert_divided_as_plain(criterion, loss_tolerance=1e-11, **options):
     assert max(sizes) < BATCH / 2
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", TERMS | ALONE)
 def test_a_term_stays_divided_and_is_exact(name):
     assert_divided_as_plain((TERMS | ALONE)[name])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", range(24))
 def test_random_sums_of_terms(seed):
     criterion, names = draw_sum(seed)
@@ -76,6 +78,7 @@ def test_micro_batches_of_a_single_mean_count_by_its_divisor(name):
     assert_divided_as_plain(COUNTED[name], micro_batch=2)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("name", OVER_ALL_SAMPLES)
 @pytest.mark.parametrize("options", [{}, {"micro_batch": 1}, {"micro_batch": 3}])
 def test_the_samples_of_a_part_without_rows_count_in_a_mean_over_all_samples(name, options):
@@ -90,6 +93,7 @@ def test_workers_without_samples_follow():
     assert not warnings
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{}, {"n_processes": 3, "mode": "downpour"}], ids=["workers", "team"])
 def test_terms_count_with_batch_norm(options):
     def build():
@@ -141,6 +145,7 @@ def test_further_numbers_are_those_of_one_process():
         assert [divided[name] for name in names] == pytest.approx([alone[name] for name in names], abs=1e-11)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("name", NONLINEAR)
 def test_a_nonlinear_form_is_computed_whole(name):
     step = as_step(NONLINEAR[name])
@@ -179,6 +184,7 @@ def gathered(v):
     return nnlo.gather(v.output).var(0).mean()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("late_term", "is_whole"),
     [(COUNTED["indexing"], False), (NONLINEAR["rmse"], True), (hardest_half, True), (gathered, True)],
@@ -259,6 +265,7 @@ class Samples(TensorDataset):
         return [0.6 * part + 0.4 * part.flip(0) for part in batch] if self.epoch >= 3 else batch
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("stop", [None, 2, 4])
 def test_the_trial_is_repeated_in_later_epochs_and_after_a_resume(tmp_path, stop):
     x = make_loader().dataset.tensors[0]
@@ -300,6 +307,7 @@ KEPT = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
 @pytest.mark.parametrize("name", KEPT)
 def test_a_later_trial_bears_what_the_training_has_left_in_an_attribute(name):

@@ -42,6 +42,7 @@ def fit_fixed(world, data, **options):
     return model.state_dict(), history
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("form", ["samples", "processes", "stream"])
 def test_three_workers_train_as_one(form):
     expected, _ = fit_fixed(None, RANDOM_LOADERS[form]())
@@ -56,6 +57,7 @@ def fit_augmented(world, processes=0, **options):
     return model.state_dict(), [entry["val_loss"] for entry in history["validations"]]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "options", [{"batch_shares": [3, 1, 2]}, {"processes": 2}, {"collate_whole": True}, {"micro_batch": 3}], ids=str
 )

@@ -81,7 +81,7 @@ def test_a_loss_trains_and_validates_on_the_whole_batch(name, workers):
     assert last["val_loss"] == pytest.approx(function(plain(x), y).item(), rel=1e-9)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "options",
     [

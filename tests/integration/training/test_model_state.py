@@ -215,7 +215,7 @@ class Everything(nn.Module):
         return sum(part(x) for part in self.parts) / 4
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [*MODES, {"pipeline": True}, {"hogwild": True}], ids=str)
 def test_every_pattern_keeps_what_forward_changes(options):
     world = VirtualWorld(3, hosts=[Host((0, 1, 2))], direct="hogwild" in options)
@@ -229,6 +229,7 @@ def test_every_pattern_keeps_what_forward_changes(options):
     assert parts[MaxNorm].embedding.weight.norm() < initial[MaxNorm].embedding.weight.norm() - 0.5
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", MODES[1:3], ids=str)
 def test_resuming_gives_the_same_bits(options, tmp_path):
     kinds = [kind for kind in KINDS if kind is not Target]  # a plain counter is in no checkpoint

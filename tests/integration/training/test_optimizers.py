@@ -158,7 +158,7 @@ def test_other_modes_train_and_leave_an_unused_parameter_alone(optimizer, mode):
     torch.testing.assert_close(run.state["spare.weight"], Experts().spare.weight, rtol=0, atol=1e-6)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("case", ["adamw", "dampened", "nadam", "function"])
 @pytest.mark.parametrize("mode", [{"synchronous": True}, {"mode": "allreduce"}], ids=str)
 def test_resuming_gives_the_same_bits(case, mode, tmp_path):

@@ -51,6 +51,7 @@ def test_what_was_drawn_before_changes_nothing() -> None:
     assert torch.equal(before, torch.get_rng_state())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{}, {"synchronous": True}])
 def test_another_seed_other_bits(options: dict[str, Any]) -> None:
     assert not same_bits(once(seed=0, **options).state, once(seed=1, **options).state)

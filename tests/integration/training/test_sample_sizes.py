@@ -96,7 +96,7 @@ def test_micro_batches_keep_the_weights(fixed):
     assert_same_weights(weights, task.train_plainly())
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", WITH_INDICES)
 def test_any_form_of_data_trains_as_without_sizes_also_after_a_resume_or_a_lost_worker(seed, tmp_path):
     case = Case(seed, tmp_path)
@@ -136,7 +136,7 @@ def test_the_sizes_follow_the_indices_of_the_dataset(data, options, batches):
     assert_sorted_calls(batches)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "options",
     [

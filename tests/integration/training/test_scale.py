@@ -239,6 +239,7 @@ def test_idle_workers_do_not_raise_the_rate(kind: str, caplog: pytest.LogCapture
     assert sum("too few for 5 workers: an epoch has 3 batches" in message for message in caplog.messages) == 1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("world", "mode"), [(VirtualWorld, "downpour"), (on_one_host, "downpour"), (VirtualWorld, "allreduce")]
 )
@@ -267,6 +268,7 @@ def test_fit_the_log_the_history_and_the_dry_run_say_it(caplog: pytest.LogCaptur
     assert said in str(manager_of(8, Algo(**DOWNPOUR), batch=5, epochs=1).rehearse())
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("workers", [2, 8])
 @pytest.mark.parametrize("options", [{}, {"lr": 0.02}, {"momentum": 0.5}, {"lr": 0.02, "scale": "auto"}], ids=str)
 def test_downpour_stays_asynchronous(workers: int, options: dict[str, Any]) -> None:
@@ -289,6 +291,7 @@ def test_a_resumed_run_keeps_what_was_chosen(tmp_path: Path) -> None:
     assert ("scale" in anew.history, anew.last["lr"]) == (False, pytest.approx(0.01))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["local", "easgd", "gem"])
 def test_a_resumed_run_keeps_the_workers_optimizer(mode: str, tmp_path: Path) -> None:

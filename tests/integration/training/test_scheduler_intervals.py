@@ -67,6 +67,7 @@ def train_plainly(make, interval, epochs=3, loader=LOADER):
     return model.weight
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     ("make", "interval"),
     [
@@ -96,6 +97,7 @@ def test_a_scheduler_is_stepped_as_in_its_plain_loop(make, interval):
     torch.testing.assert_close(fit(make), train_plainly(make, interval))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["linear", "cosine", "polynomial", "constant_with_warmup", "inverse_sqrt"])
 def test_the_warm_ups_of_transformers_count_steps(name):
@@ -104,6 +106,7 @@ def test_the_warm_ups_of_transformers_count_steps(name):
     torch.testing.assert_close(fit(make, comm=VirtualWorld(4)), train_plainly(make, "step"))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     "make",
     [
@@ -136,6 +139,7 @@ def load(batch, drop_last=False):
     return DataLoader(LOADER.dataset, batch, drop_last=drop_last)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("loader", "length"),
     [(load(5), 47), (load(5), 49), (load(6), 36), (load(6), 43), (load(6, drop_last=True), 39)],
@@ -203,6 +207,7 @@ def test_a_new_length_in_the_other_unit_needs_an_interval(first, second, interva
         fit(cosine(second), epochs=4, checkpoint=tmp_path, restore="auto")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("has_schedule", [True, False], ids=["0.14.0", "0.6.0"])
 @pytest.mark.parametrize("interval", ["epoch", "step"])
 def test_a_run_that_has_stored_no_interval_keeps_the_one_that_it_had(interval, has_schedule, tmp_path, monkeypatch):

@@ -41,6 +41,7 @@ class StopAfter(nnlo.Callback):
             self.manager.stop_training = True
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("pruner", "options"),
     [
@@ -142,6 +143,7 @@ def read_files(folder):
     return {str(path): path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("objectives", [["val_loss", "parameters"], None])
 def test_overwrite_keeps_the_earlier_results_until_there_is_a_new_one(objectives, caplog):
     def run(widths):

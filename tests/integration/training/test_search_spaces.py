@@ -51,6 +51,7 @@ def plan_of_driver(space, flags, block_size=2):
 # Fixed options.
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("space", "common", "fixed", "readers"),
@@ -127,6 +128,7 @@ def test_a_setting_of_some_worker_optimizers_needs_no_condition(name):
 # The length of the trials.
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("space", "options"),
@@ -149,6 +151,7 @@ def test_a_round_of_all_workers_takes_a_batch_of_each(flags, batches):
     assert one.pruner.epochs > 50 and plan.pruner.epochs == pytest.approx(batches * one.pruner.epochs, abs=1)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("pruner", ["median:grace=2,min_trials=1", "asha:grace=2"])
 @pytest.mark.parametrize(("name", "lengths"), [("epochs", [5, 2]), ("rounds", [10, 4])])

@@ -25,7 +25,7 @@ def test_the_rows_have_every_pair_that_is_not_refused():
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("row", [row for row in TABLE if row["ranks"] == "one_process"], ids=name_row)
 def test_a_complete_trial_is_the_same_training(row):
     write_inputs(row)
@@ -44,6 +44,7 @@ def test_the_other_pairs_are_refused_at_the_start(pair):
         call_search(row, None)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("folds", ["samples", "files"])
 def test_the_files_of_val_data_join_the_folds(folds):

@@ -77,6 +77,7 @@ def assert_keeps(first, second):
     assert not first[1] & second[0]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("classes", [None, "0-2"])
 @pytest.mark.parametrize("files", [["3.h5", *FILES], FILES, FILES[1:], FILES[::-1], ["2.h5", "0.h5", "2.h5"]])
 def test_other_lists_and_seeds_keep_the_rows(files, classes):
@@ -222,6 +223,7 @@ def test_a_training_without_a_split_has_seen_all_rows_of_its_classes():
     assert fit(FILES, weights=find_weights(), classes="2-3", **SPLIT)[1]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("split", "remedy"), [(0.8, "give train_split=0.8"), (None, "all rows"), (Fold(1, 3), "folds of a search")]
 )
@@ -288,6 +290,7 @@ def test_the_weights_of_a_fold_need_new_samples(fold_by, monkeypatch):
     assert fit(make_rows(0), weights=weights, val_data=make_rows(1))[1]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("data", [FILES, make_rows(0)])
 @pytest.mark.parametrize("split", [{"train_split": 0.5}, {"n_fold": 2}])
 def test_a_search_that_would_score_trained_rows_is_refused_before_its_trials(data, split):
@@ -334,6 +337,7 @@ def pretrain(model, data):
     nnlo.fit(model, data, step=step, output="pretrained", overwrite=True, **OPTIONS)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "unlabelled",
     [
@@ -357,6 +361,7 @@ def test_a_pretraining_without_labels_counts_only_for_a_job_without_labels(unlab
         fit((x, y), model, train_split=0.6)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("key", ["label", "species"])
 def test_a_pretraining_does_not_undo_a_training_on_labels(key):
     x, y = make_rows(0)

@@ -34,6 +34,7 @@ def change_defaults(monkeypatch, buffer_bytes):
     monkeypatch.setattr("tests.released.v0_8_0.BUFFER_BYTES", buffer_bytes)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("options", "buffer_bytes"),
     [
@@ -67,6 +68,7 @@ def test_damaged_settings_are_refused():
         train(mode="downpour", epochs=1, replay="run.record")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("shards", [None, 8])
 def test_a_resumed_run_keeps_its_shards(shards, caplog):
     expected = train(epochs=2, workers=1, split_batches=True, shuffle_shards=24)["weights"]

@@ -42,6 +42,7 @@ def build():
     return model, torch.optim.SGD(model.parameters(), 0.1)
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("form", FORMS.values(), ids=FORMS)
 @pytest.mark.parametrize("kind", [Volumes, Counted])
 @pytest.mark.parametrize(("ranks", "options"), [(None, {}), (3, {}), (None, {"micro_batch": 1})])

@@ -66,6 +66,7 @@ def test_other_modes_keep_every_snapshot(options: dict[str, Any], tmp_path: Path
     torch.testing.assert_close(snapshots[2], dict(weights), rtol=0, atol=0)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{"mode": "allreduce"}, {"synchronous": True}], ids=str)
 def test_a_resumed_run_has_the_snapshots_of_a_whole_one(options: dict[str, Any], tmp_path: Path) -> None:
     options = {"output": tmp_path, "snapshots_per_epoch": 2, **options}

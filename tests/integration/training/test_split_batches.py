@@ -36,7 +36,7 @@ def fit(workers, data=None, layer=nn.Identity, **changes):
     return model.state_dict(), history
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", range(int(os.environ.get("NNLO_TEST_JOBS", len(FORMS)))))
 def test_any_number_of_workers_is_one_process(seed, tmp_path):
     case = Case(seed, tmp_path)
@@ -76,12 +76,13 @@ OPTIONS = {
 }
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", OPTIONS)
 def test_options_mean_what_they_do_for_one_worker(name):
     assert_same_training(fit(5, **OPTIONS[name]), fit(1, mode="allreduce", split_batches=False, **OPTIONS[name]))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("sync_every", [1, 2])
 def test_parts_without_a_counted_label_weigh_nothing(sync_every):
     loader = DataLoader([(x, y if row in (0, 1, 10) else y * 0 - 100) for row, (x, y) in enumerate(SAMPLES)], 10)
@@ -127,6 +128,7 @@ def test_parts_are_read_once_and_have_random_numbers_of_their_own():
     assert len({number for _, number in draws}) == 10
 
 
+@pytest.mark.sweep
 @pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("preload", [0, 1])
@@ -169,6 +171,7 @@ def test_a_step_between_hosts_has_one_collective_besides_that_of_the_gradient(mo
 SYNCHRONOUS = {"split_batches": None, "mode": "downpour", "synchronous": True}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("workers", "options", "text"),
     [

@@ -32,6 +32,7 @@ def build_rmsprop(model):
     return torch.optim.RMSprop(model.parameters(), lr=0.004)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(
     ("options", "line"),
     [

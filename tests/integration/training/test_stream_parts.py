@@ -22,6 +22,7 @@ def fit(loader, workers=3, **changes):
     return model.state_dict(), history
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("collate", [pack, put_time_first])
 @pytest.mark.parametrize("options", [{}, {"micro_batch": 2}, {"batch_shares": [1, 3, 2]}, {"workers": 1}], ids=str)
 def test_a_stream_that_has_no_rows_stays_divided(collate, options):
@@ -43,6 +44,7 @@ def test_the_collate_fn_gets_the_parts():
     assert sorted(parts[-10:]) == [3] * 4 + [4] * 6
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [0, 1])
 def test_the_parts_follow_the_loss_of_a_worker(processes):

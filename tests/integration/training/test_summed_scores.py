@@ -57,6 +57,7 @@ LAYOUTS = {
 }
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("loss", LOSSES)
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_the_numbers_of_a_step_are_those_of_one_process(layout, loss):
@@ -216,6 +217,7 @@ def search_sizes(space, build=build, **options):
     return {trial["value"] for trial in result.trials}
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("kind", VALIDATIONS)
 def test_the_trials_of_a_search_validate_in_the_largest_batches(kind):
     assert search_sizes({"batch": [4, 16, 8]}, **VALIDATIONS[kind]()) == {16}
@@ -238,6 +240,7 @@ def test_a_searched_size_above_the_validation_set_leaves_it_a_batch():
     assert search_sizes({"batch": [4, 16]}, val_data=loader) == {10}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("mark", "sizes"), [('"validates_alike": true, ', {16}), ("", {4, 16})])
 def test_a_resumed_search_validates_as_its_stored_trials_have(mark, sizes):
     search = partial(search_sizes, {"batch": [4, 16]}, val_data=(X, Y), checkpoint="stored", opt_restore=True)

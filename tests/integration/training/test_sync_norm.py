@@ -93,6 +93,7 @@ def by_vmap(model, x):
     return torch.func.vmap(model)(torch.stack([x, x.sin()])).sum(0)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("derive", [by_grad, by_weights, by_jvp, by_vmap])
 def test_torch_func_leads_through_a_layer(derive, caplog):
     def step(model, batch):
@@ -179,6 +180,7 @@ def test_without_split_batches_the_option_is_refused_where_it_cannot_be_kept(opt
         fit(network(), split_batches=False, mode="downpour", sync_batchnorm=True, **options)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", ["plain", "subclass of SyncBatchNorm", "no momentum"])
 @pytest.mark.parametrize(("size", "option"), [(3, None), (4, True), (16, None)])
 def test_workers_get_whole_micro_batches(name, size, option):
@@ -209,6 +211,7 @@ def test_a_closure_gets_the_batch_whole(caplog):
     assert caplog.text.count("BatchNorm cannot wait for the other workers") == 1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("gathers", [False, True])
 def test_workers_repeat_a_step_in_float16_together(gathers, caplog):
     """The loss overflows at the first scales. It does so again in the last batch, which only one worker has."""

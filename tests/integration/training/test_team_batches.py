@@ -123,6 +123,7 @@ COLLATIONS = {
 }
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("ranks", [2, 3])
 @pytest.mark.parametrize("kind", COLLATIONS)
 def test_a_team_trains_on_all_that_a_collate_fn_returns(kind: str, ranks: int) -> None:
@@ -156,6 +157,7 @@ def test_a_team_trains_on_the_half_that_a_collate_fn_keeps_in_a_dict() -> None:
     check_against_plain_loop(loader, 2, step=step_on_dict, loss=None)
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("workers", [2, 3])
 @pytest.mark.parametrize("kind", COLLATIONS)
 def test_split_batches_train_on_all_that_a_collate_fn_returns(kind: str, workers: int) -> None:

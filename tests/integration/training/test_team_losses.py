@@ -32,6 +32,7 @@ def check_team(model: nn.Module, loss: Any, is_padded: bool = False, **options: 
     check_fit(VirtualWorld(4), model, make_loader(is_padded), loss, n_processes=3, **options)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("has_norm", [True, False])
 @pytest.mark.parametrize("name", LOSSES)
 def test_a_team_equals_a_plain_loop(name: str, has_norm: bool, caplog: pytest.LogCaptureFixture) -> None:
@@ -44,6 +45,7 @@ def test_other_options_keep_that_result(options: dict[str, Any]) -> None:
     check_team(make_model(), dice, **options)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "options",
     [

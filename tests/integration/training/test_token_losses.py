@@ -17,7 +17,7 @@ from tests.support.split_cases import assert_same_weights
 from tests.support.token_losses import LOSSES, Tagging, assert_exact, flat
 
 
-@pytest.mark.sampled(7)
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", LOSSES)
 def test_the_training_is_that_of_plain_torch(name):
     assert_exact(name, VirtualWorld(4))
@@ -152,6 +152,7 @@ def test_without_sample_sizes_such_a_batch_is_collated_whole():
     assert "warnings" not in history
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "cure",
     [

@@ -132,6 +132,7 @@ def test_a_job_that_dies_and_resumes_from_an_older_checkpoint_is_one_run(read, w
         assert int(run.notes.get("changed.epochs", run.params["epochs"])) == 3
 
 
+@pytest.mark.sweep
 def test_a_restarted_search_is_one_parent_with_a_run_for_each_trial(read, warnings):
     class Preempt(nnlo.Callback):
         def on_epoch_end(self, epoch, logs):
@@ -170,6 +171,7 @@ def test_a_restarted_search_is_one_parent_with_a_run_for_each_trial(read, warnin
     assert not [text for text in warnings if "--track" in text]
 
 
+@pytest.mark.sweep
 def test_two_loops_record_in_the_runs_of_their_script_and_leave_it_its_values(read, warnings):
     import mlflow
     import wandb
@@ -198,6 +200,7 @@ def test_two_loops_record_in_the_runs_of_their_script_and_leave_it_its_values(re
         assert float(recorded.params["nnlo.optimizer.lr"]) == recorded.curves["nnlo/lr"][0][1]
 
 
+@pytest.mark.sweep
 def test_the_named_command_sends_the_rest_to_a_run_that_stays_closed(read, warnings, monkeypatch):
     import mlflow
 
@@ -279,6 +282,7 @@ def test_an_offline_run_of_the_script_keeps_its_own_weights():
     assert kept.read_bytes() == own != weights.read_bytes()
 
 
+@pytest.mark.sweep
 def test_a_resume_continues_its_wandb_run_or_replaces_a_deleted_one(wandb_server, monkeypatch):
     monkeypatch.setenv("WANDB_MODE", "online")
     options = {"track": "wandb", "checkpoint": "saved", "restore": "auto"}

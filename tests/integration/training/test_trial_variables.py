@@ -45,6 +45,7 @@ STORES = {
 }
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", STORES)
 @pytest.mark.parametrize(("inner", "is_whole"), [(plain_step, False), (mixup, True)])
 def test_a_step_that_reads_a_store_gets_its_trial(name, inner, is_whole, caplog):
@@ -148,6 +149,7 @@ def gathering_step(model, batch):
     return dice(*nnlo.gather((model(batch[0]), batch[1])))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("step", "options", "is_whole"),
     [

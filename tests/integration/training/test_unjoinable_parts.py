@@ -14,6 +14,7 @@ from tests.support.unjoinable import CASES, assert_exact, loss, make_loader
 SOME_WHOLE = "one worker computes some batches whole"
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", CASES)
 def test_the_training_is_that_of_plain_torch(name):
     history = assert_exact(VirtualWorld(4), name)

@@ -119,6 +119,7 @@ def test_evaluate_holds_at_most_two_batches(data, most_bytes):
     assert BATCH_BYTES <= held < most_bytes
 
 
+@pytest.mark.sampled(2)
 def test_a_validation_holds_at_most_two_batches(data, most_bytes):
     model = Corner()
     small = torch.ones(4, 1), torch.arange(4) % 2

@@ -11,7 +11,7 @@ from tests.support.random_shares import shares_at_random
 from tests.support.split_cases import FIXED, FORMS, WholeBatchCase, assert_same_training, assert_same_weights
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", range(int(os.environ.get("NNLO_TEST_JOBS", len(FORMS)))))
 def test_a_job_with_shares_resumes_at_another_size_as_one_process(seed, tmp_path):
     case = WholeBatchCase(seed, tmp_path)

@@ -84,6 +84,7 @@ OPTIONS = {
 }
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", OPTIONS)
 def test_whole_batches_give_the_weights_of_one_process(name, whole):
     found, history = fit(3, batch_shares=[1, 3, 2], **OPTIONS[name])
@@ -100,6 +101,7 @@ def test_a_resting_worker_takes_over_from_a_lost_one(options, whole):
     assert_same_weights(found, fit(1, **options)[0])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("form", ["loader", "stream", "file", "few samples"])
 def test_more_workers_than_samples_give_the_weights_of_one_process(form, tmp_path):
     rows = 4 if form == "few samples" else 32

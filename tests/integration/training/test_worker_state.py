@@ -50,7 +50,7 @@ def list_losses(history):
     return [epoch["val_loss"] for epoch in history["epochs"]]
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("layout", list(LAYOUTS))
 @pytest.mark.parametrize("layer", LAYERS)
 def test_the_last_validation_scores_the_returned_model(layer, layout, caplog):
@@ -60,6 +60,7 @@ def test_the_last_validation_scores_the_returned_model(layer, layout, caplog):
     assert "validates without" not in caplog.text
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("layer", LAYERS)
 def test_one_worker_gives_the_history_of_one_process(layer):
     assert list_losses(fit(build(layer), comm=VirtualWorld(2))) == pytest.approx(list_losses(fit(build(layer))))
@@ -75,6 +76,7 @@ def test_validation_follows_constants_that_change_late(tmp_path):
     assert list_losses(history) == pytest.approx(expected, rel=1e-4)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("ranks", [1, 4])
 @pytest.mark.parametrize("layer", LAYERS)
 def test_the_best_weights_score_what_the_history_says(layer, ranks, tmp_path):
@@ -91,6 +93,7 @@ def test_the_best_weights_score_what_the_history_says(layer, ranks, tmp_path):
         torch.testing.assert_close(state, model.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("ranks", [1, 4])
 @pytest.mark.parametrize("resumes", [False, True])
 @pytest.mark.parametrize(("start", "drift"), [(5, 0.05), (50, -0.3)])  # before and after the best validation
@@ -141,6 +144,7 @@ def test_virtual_ranks_are_not_told_to_give_an_option_that_they_have(caplog):
     assert warning.endswith("run on real ranks, by mpirun")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("layer", LAYERS)
 @pytest.mark.parametrize("options", [{}, {"mode": "downpour", "block_size": 3, "restore_best_weights": True}])
 def test_the_best_model_of_a_search_has_the_state_of_its_score(layer, options):
@@ -150,6 +154,7 @@ def test_the_best_model_of_a_search_has_the_state_of_its_score(layer, options):
     assert score(result.best_model) == pytest.approx(result.best_value, rel=1e-5)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("layer", [InGrowingBuffer, InCreatedBuffer])
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_a_fresh_model_loads_the_files_with_new_buffers(layer, ranks, tmp_path):
@@ -218,6 +223,7 @@ def test_a_snapshot_has_the_state_of_its_epoch(tmp_path):
     assert scores == pytest.approx(list_losses(history), rel=1e-5)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("direct", [False, True], ids=["messages", "shared memory"])
 def test_the_state_changes_neither_the_weights_nor_the_time(direct):
     def train(layer):
@@ -228,6 +234,7 @@ def test_the_state_changes_neither_the_weights_nor_the_time(direct):
     assert train(InExtraState) == train(InAttribute)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("layer", "warnings"), [(InExtraState, 1), (Constant, 0), (nn.Identity, 0)])
 def test_the_loss_of_the_first_worker_warns_once_if_it_had_a_state(layer, warnings, caplog):
     world = VirtualWorld(4, costs=Costs(notice=1e-3), faults=[Fault(1, 3, FaultKind.DIE)])

@@ -79,6 +79,7 @@ def test_core_times_are_told_by_the_update(parts: dict[str, Any], monkeypatch: p
     assert found == {"rate": 400, "master": 16_000, "relays": 160_000, "workers": 6_400_000, "rows": 4}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("workers", "rate"), [(1, 500), (4, 1000), (8, 1000)])
 @pytest.mark.slow
 def test_a_master_is_busy_at_its_price(parts: dict[str, Any], workers: int, rate: float) -> None:

@@ -70,6 +70,7 @@ def test_one_process_is_wrong_use(capsys):
     assert "mpirun -np 3 nnlo check" in capsys.readouterr().err
 
 
+@pytest.mark.sweep
 @pytest.mark.slow
 def test_a_training_imports_nothing_of_the_check():
     program = (

@@ -219,6 +219,7 @@ def call_operator(operator, x):
     return result[0] if isinstance(result, tuple) else result
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("has_rows", [True, False])
 def test_the_noise_of_every_random_operator_is_aligned(has_rows):
     aligned, others = set(), set()

@@ -64,6 +64,7 @@ def written(monkeypatch):
     return sizes
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("keep", [1, 2, 99])
 @pytest.mark.slow
 def test_ten_times_the_epochs_write_ten_times_the_bytes(keep, written, tmp_path):

@@ -127,6 +127,7 @@ def test_the_size_of_vectors_does_not_matter(text: str, exponent: int, dtype: to
         torch.testing.assert_close(through(codec, vector * 2.0**exponent, large), expected, rtol=1e-5, atol=0)
 
 
+@pytest.mark.sampled(30)
 @each_type
 @each_codec
 @pytest.mark.parametrize("feedback", [False, True])

@@ -93,7 +93,7 @@ def test_stochastic_levels_are_the_neighbours(levels: int, dtype: torch.dtype) -
         assert (c[p == 0] == 0).all()
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @each_type
 @pytest.mark.parametrize("levels", [1, 5, 127])
 @pytest.mark.slow

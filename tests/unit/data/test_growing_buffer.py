@@ -75,6 +75,7 @@ def test_a_given_buffer_does_not_grow(tmp_path, windows):
     assert max(map(sum, windows)) == 2 * BATCH // SHARDS
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("shards", [SHARDS, 2 * SHARDS])
 def test_the_windows_of_all_shards_stay_within_the_limit_of_memory(shards, tmp_path, windows, monkeypatch):
     most_samples = 640
@@ -83,6 +84,7 @@ def test_the_windows_of_all_shards_stay_within_the_limit_of_memory(shards, tmp_p
     assert max(map(sum, windows)) == most_samples // shards
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("samples", [1024, 1408, 1500])
 def test_many_workers_read_short_lists_about_once(samples, tmp_path, windows):
     train(write_files(tmp_path, [samples // 4] * 4), workers=8)
@@ -101,6 +103,7 @@ def test_the_order_does_not_depend_on_the_ranks(tmp_path):
     torch.testing.assert_close(train(files, 3, make_model()), train(files, 1, make_model()))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("grew", [False, True])
 def test_a_run_resumes_with_the_buffer_that_it_began_with(grew, tmp_path, monkeypatch):
     files = write_files(tmp_path, [64] * 16)

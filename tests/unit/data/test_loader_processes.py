@@ -85,6 +85,7 @@ def test_a_shared_value_is_shared(open_loader):
     assert last.value == 5
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["fork", "forkserver", pytest.param("spawn", marks=pytest.mark.sweep)])
 def test_what_processes_share_stays_shared(method, open_loader, request, tmp_path):

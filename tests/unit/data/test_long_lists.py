@@ -78,6 +78,7 @@ def counts(monkeypatch):
     return counts
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("files", "rows", "workers"), [(80, WINDOW, 1), (80, WINDOW - 1, 4), (30, 5 * WINDOW, 1)])
 def test_reads_are_long_and_opens_few(files, rows, workers, tmp_path, counts):
     train(write_files(tmp_path, [rows] * files), workers)
@@ -85,6 +86,7 @@ def test_reads_are_long_and_opens_few(files, rows, workers, tmp_path, counts):
     assert 0.5 < counts["opens"] / files / -(-rows // WINDOW) <= 3
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("files", "rows"), [(3, 700), (16, 128), (20, 100), (70, WINDOW), (150, 10)])
 def test_a_global_batch_comes_from_as_many_files_as_an_unsplit_one(files, rows, tmp_path, batches):
     names = write_files(tmp_path, [rows] * files)
@@ -105,6 +107,7 @@ def test_the_order_does_not_depend_on_the_ranks(tmp_path):
     torch.testing.assert_close(train(files, 3), train(files, 1))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("has_norm", [False, True])
 @pytest.mark.parametrize("is_list_sorted", [False, True])
 def test_files_of_one_class_are_mixed_as_well_as_with_short_stretches(
@@ -125,6 +128,7 @@ def test_files_of_one_class_are_mixed_as_well_as_with_short_stretches(
     assert distance <= measure_distance()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("has_norm", [False, True])
 def test_stretches_are_shorter_if_the_labels_cannot_be_judged(has_norm, tmp_path, counts):
     files = write_files(tmp_path, [WINDOW] * 60)
@@ -143,6 +147,7 @@ def test_batchnorm_keeps_all_stretches_since_files_may_differ_in_their_features(
     assert counts["rows"] / counts["reads"] == pytest.approx(WINDOW / 16, rel=0.3)
 
 
+@pytest.mark.sweep
 def test_a_run_with_short_stretches_resumes_in_its_own_order(tmp_path, monkeypatch):
     files = write_files(tmp_path, [WINDOW] * 60)
     with monkeypatch.context() as earlier:

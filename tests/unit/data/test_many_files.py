@@ -30,6 +30,7 @@ def train(folder, workers, **options):
     return model.state_dict()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "options",
     [

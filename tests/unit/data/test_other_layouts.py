@@ -29,6 +29,7 @@ LAYOUTS = {
 }
 
 
+@pytest.mark.sampled(11)
 @pytest.mark.parametrize("loss", ["sparse_categorical_crossentropy", None])
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_the_error_is_short_and_names_the_recipes(layout, loss, tmp_path, monkeypatch):

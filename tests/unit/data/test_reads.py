@@ -195,6 +195,7 @@ def test_units_that_are_too_large_get_one_warning_whose_buffer_helps(kind, worke
     assert "reads the files" not in caplog.text
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("chunk_rows", [None, CHUNK_ROWS])
 def test_more_workers_than_shards_get_one_warning_whose_shards_help(chunk_rows, tmp_path, monkeypatch, caplog):

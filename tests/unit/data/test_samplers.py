@@ -164,6 +164,7 @@ class Sharded(Shifted, IterableDataset):
         return (self[row] for row in range(info.id, SAMPLES, info.num_workers))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "make",
     [

@@ -185,6 +185,7 @@ def test_a_generator_that_shards_itself(workers, synchronous, lengths, tau):
         assert log == [[1000 * workers + 100 * worker + k] * 2 for k in range(lengths[worker])] * EPOCHS
 
 
+@pytest.mark.sampled(1)
 @WORKERS
 def test_several_inputs_and_outputs(workers):
     class Pairs(nnlo.Data):

@@ -34,6 +34,7 @@ def test_the_help_names_the_modes_that_share_options(options: type[Options]) -> 
     assert named and named[1].split(", ") == [name for name in MODES if issubclass(MODES[name].options, options)]
 
 
+@pytest.mark.sampled(10)
 @pytest.mark.parametrize("flags", settings_of_modes())
 @pytest.mark.slow
 def test_the_settings_of_the_table_of_modes_train(flags: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -54,6 +54,7 @@ def mine(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         Path(name).write_text(MINE)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("argv", "left"),
     [

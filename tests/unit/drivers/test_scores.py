@@ -109,6 +109,7 @@ def test_a_finished_run_does_not_give_its_best_weights_for_the_last(capsys):
     assert "asks for the last ones" in refusal(capsys)(*flags, "--no-restore-best-weights")
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "flags",

@@ -72,7 +72,7 @@ def run(home: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.Monk
     return folder
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.skipif(not PUBLIC.is_dir(), reason="needs the files of nn_distributed_training")
 @pytest.mark.parametrize("name", NAMES)

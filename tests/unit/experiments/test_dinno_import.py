@@ -127,6 +127,7 @@ def test_what_is_not_there(tmp_path: Path, content: Any, complaint: str) -> None
         experimenter(tmp_path, content)
 
 
+@pytest.mark.sweep
 @pytest.mark.slow
 @pytest.mark.curves
 def test_it_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:

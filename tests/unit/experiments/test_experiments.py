@@ -479,6 +479,7 @@ def test_workers_alone_need_no_number_of_workers(tmp_path: Path, monkeypatch: py
     assert [run.workers for run in found.runs] == [3, 2]
 
 
+@pytest.mark.sweep
 @pytest.mark.slow
 def test_masters_and_teams_take_ranks_of_their_own(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Each run has the four workers that are asked for, of which the last one is slow."""
@@ -532,6 +533,7 @@ def test_what_only_other_runs_have_may_be_shown(tmp_path: Path, capsys: pytest.C
     assert code == 0 and "server" in out, err
 
 
+@pytest.mark.sweep
 @pytest.mark.slow
 @pytest.mark.curves
 def test_an_experiment_on_the_virtual_clock(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

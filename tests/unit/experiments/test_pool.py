@@ -52,6 +52,7 @@ def make_pool(left: deque[RunSpec], kept: dict[str, RunResult]) -> RunPool:
     return RunPool(1, left, train, lambda one, result, batches: kept.update({one.name: result}))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", ["fork", "spawn"])
 @pytest.mark.slow
 def test_another_process_takes_runs(way: str, kept: dict[str, RunResult], monkeypatch: pytest.MonkeyPatch) -> None:

@@ -47,7 +47,7 @@ def test_a_robot_learns_window_by_window_and_stands_at_its_end(tmp_path: Path) -
     assert moves.links(distance, 0)[0, 1] and not moves.links(distance * 0.999, 0)[0, 1]
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["dinno", "dsgd", "dsgt", "choco", "prox-pda", "next"])
 def test_the_range_gives_graphs_from_none_to_complete(tmp_path: Path, mode: str) -> None:

@@ -54,6 +54,7 @@ def resume(folder, choose_rate, stop, **options):
     return train(folder, choose_rate, **options)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("name", "stop"),
     [

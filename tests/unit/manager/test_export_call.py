@@ -155,6 +155,7 @@ def no_plots(monkeypatch):
 ONNX_CALLS = ("weights", "a gap and a constant", "a scalar", "a dict", "time first")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("name", "export"),
     [
@@ -350,6 +351,7 @@ def test_an_operator_that_only_onnx_lacks_leads_to_torch_export(tmp_path):
     assert_exported(tmp_path, model, call, inputs)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("step", [None, lambda model, batch: model(**batch).loss], ids=["default", "own"])
 def test_a_transformer_is_exported_without_its_labels(step, tmp_path):

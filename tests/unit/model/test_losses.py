@@ -304,6 +304,7 @@ def test_a_script_may_name_a_function_of_its_own(spec, in_folder):
     assert done.stdout.split() == ["begins", "True"]
 
 
+@pytest.mark.sweep
 @pytest.mark.slow
 def test_a_script_cannot_name_what_it_defines_later(in_folder):
     (in_folder / "own_script.py").write_text(SCRIPT)

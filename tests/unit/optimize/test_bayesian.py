@@ -157,6 +157,7 @@ def test_the_kernel_is_fitted_rarely_and_the_points_are_bounded(fits: list[Any])
         assert SQUARE.to_unit(trial.parameters).tolist() in fits[-1].X_train_.tolist()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.filterwarnings("error")
 @pytest.mark.usefixtures("low_bounds")

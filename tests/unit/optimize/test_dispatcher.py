@@ -95,6 +95,7 @@ def search_here(
     return found
 
 
+@pytest.mark.sweep
 @pytest.mark.slow
 def test_a_thousand_trials_on_64_blocks() -> None:
     """As long as it takes: 1000 trials of 3 epochs, 64 at a time; nobody waits for another's end."""
@@ -213,6 +214,7 @@ def failed_numbers(search: Search) -> list[int]:
     return [number for number, trial in sorted(search.trials.items()) if trial.status is Status.FAILED]
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("seconds", [0, 30])
 @pytest.mark.parametrize("pruner", ["none", "asha"])
 @pytest.mark.parametrize("blocks", [8, 2, 1])

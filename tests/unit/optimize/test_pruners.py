@@ -256,7 +256,7 @@ def test_a_bracket_that_the_search_does_not_fill() -> None:
     assert search.sizes(3, 9) == [4, 2] and len(search.curves[9]) == 9
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("text", "trials"),
     [

@@ -27,6 +27,7 @@ def make_slope(space):
     return lambda point: 0.1 * (point["width"] == 32) - space.by_name["x"].to_unit(point["x"]) + rng.normal(0, 0.02)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("blocks", [1, 4])
 @pytest.mark.parametrize("dimension", [Real("x", 1e-4, 1e-2, log=True), Real("x", -3, 5), Integer("x", 10, 100_000)])

@@ -80,6 +80,7 @@ def test_tpe_has_the_points_of_optunas_own_study(reports, direction, sign):
     assert [{"x": row["x"], "y": row["y"]} for row in rows] == [trial.params for trial in study.trials]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("reports", [False, True])
 @pytest.mark.parametrize(

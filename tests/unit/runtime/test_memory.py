@@ -42,6 +42,7 @@ def test_malloc_settings_of_the_environment_are_kept(name: str) -> None:
     assert not keep_freed_memory({name: "1"})
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.skipif(not GLIBC, reason="the C library is not glibc")
 @pytest.mark.slow
 @pytest.mark.parametrize("thread", ["main", "another"])

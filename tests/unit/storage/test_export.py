@@ -183,6 +183,7 @@ class Recurrent(nn.Module):
         return list(self.inner(x))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 def test_no_warning_that_means_nothing(name: str, tmp_path: Path, recwarn: pytest.WarningsRecorder) -> None:
     exports(name, tmp_path, torch.rand(2, 6, 8)).check(Recurrent())

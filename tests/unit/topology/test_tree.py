@@ -48,7 +48,7 @@ def told(size: int, masters: int, processes: int) -> tuple[int, int]:
     return first, second
 
 
-@pytest.mark.sampled(9)
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("masters", COUNTS)
 @pytest.mark.slow
 def test_sizes_divide_or_are_refused_with_the_nearest_that_do(masters: int) -> None:
