@@ -78,7 +78,8 @@ def test_the_thread_of_a_step_has_the_stream_of_the_caller(device):
     seen = set()
     model.register_forward_pre_hook(lambda *_: seen.add(module.current_stream() == stream))
     stream.wait_stream(module.current_stream())
-    with module.stream(stream):
+    # CUDA runs a backward pass on the stream of its forward pass. The stand-in does so only within one thread.
+    with module.stream(stream), torch.autograd.set_multithreading_enabled(device.type != "standin"):
         fit(model, device, comm=VirtualWorld(3))
     assert seen == {True}
     assert_same_model(model, plain)

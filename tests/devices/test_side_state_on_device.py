@@ -49,6 +49,7 @@ def test_a_resume_gives_the_unbroken_run(device, tmp_path, layer, ranks):
     assert_plain(fit(layer, ClassCounts, **options, **place(ranks, device)), train_plainly(layer, ClassCounts))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", step_state.KINDS)
 @pytest.mark.parametrize(
     ("cause", "ranks"), [("nan", 1), ("nan", 3), ("overflow", 1), ("resume", 1), ("empty part", 3)]

@@ -211,10 +211,13 @@ def check_waits(comm):
     assert found == [Step(1, idles=False), Step(3, idles=True), Step(2, idles=True), Step(5, idles=True)], found
     for name, options in WINDOWED.items():
         waits, downloaded = measure_fit(comm, **options)
-        assert comm.rank == 0 or (waits == 1 and downloaded <= MOST_DOWNLOADED), (name, waits, downloaded)
+        in_step = 2 if name == "terms" else 0  # several workers read the divisor that the step has computed
+        is_expected = waits == 1 + 8 * in_step and downloaded <= MOST_DOWNLOADED
+        assert comm.rank == 0 or is_expected, (name, waits, downloaded)
     found = [measure_fit(comm, **through_host)[0], measure_fit(comm, loss=whole_batch_loss)[0]]
     assert comm.rank == 0 or found == [1 + 8, 1 + 2 * 8], found
-    assert measure_loop(comm, {}, counts=False, loss_of=masked_terms).waits == 1
+    waits = measure_loop(comm, {}, counts=False, loss_of=masked_terms).waits
+    assert waits == 1 + 2, waits
 
 
 def check_ring(comm):

@@ -5,7 +5,7 @@ import weakref
 from contextlib import nullcontext
 from functools import cache, partial
 from numbers import Number
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 
 import torch
 from torch import Tensor
@@ -266,7 +266,9 @@ def _get_properties(device=None):
 
 
 def register():
-    module = SimpleNamespace(
+    # As with `torch.cuda`, the probes must not take what lies in it for variables of the user's step.
+    module = ModuleType(f"torch.{NAME}")
+    vars(module).update(
         is_available=first_use.is_available,
         set_device=devices.set_device,
         is_initialized=lambda: True,
