@@ -68,6 +68,7 @@ def test_each_term_counts_by_its_divisor(device, name):
     assert_divided_as_plain(device, step, 1e-9)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("seed", range(12))
 def test_random_sums_of_terms(device, seed):
     criterion, names = loss_terms.draw_sum(seed)

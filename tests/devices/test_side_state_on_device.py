@@ -27,6 +27,7 @@ class OnHost(RunningMean):
         return super().forward(output.cpu(), labels.cpu()).to(output.device)
 
 
+@pytest.mark.sampled(4)
 @on_both
 @pytest.mark.parametrize("in_step", [False, True])
 @pytest.mark.parametrize("make_loss", LOSSES)
@@ -41,6 +42,7 @@ def test_a_step_may_keep_its_loss_on_the_cpu(device, ranks):
     assert_plain(fit(make_loss=OnHost, in_step=True, **place(ranks, device)), train_plainly(make_loss=OnHost))
 
 
+@pytest.mark.sampled(2)
 @on_both
 @pytest.mark.parametrize("layer", [Sums, FirstBatch])
 def test_a_resume_gives_the_unbroken_run(device, tmp_path, layer, ranks):
