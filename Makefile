@@ -47,8 +47,8 @@ ON_STANDIN := $(PARALLEL) --dist worksteal --device standin $(BRIEF) $(ON_DEVICE
 # The first line of the output. CONTRIBUTING.md says how the figures are measured.
 COST.demo := 2 minutes on two cores, and 1.2 GB
 COST.test := 5 minutes on two cores after the installation of make demo, and 1.2 GB
-COST.test-slow := 50 minutes on two cores, and 2.5 GB
-COST.test-standin := 5 minutes on two cores after the installation of make lint, and 2.5 GB
+COST.test-slow := 55 minutes on two cores, and 2.5 GB
+COST.test-standin := 12 minutes on two cores after the installation of make lint, and 2.5 GB
 COST.check := as long as make test, lint and test-slow together, and 2.5 GB
 COST.lint := 3 minutes on two cores the first time, and 2.5 GB
 COST.docs := 2 minutes on two cores the first time, and 1.4 GB
