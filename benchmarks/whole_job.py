@@ -26,7 +26,7 @@ from pathlib import Path
 
 from contenders import sleeping_job
 from contenders.job import DDP_RANKS
-from helpers.job_models import EPOCHS, JOBS, LR
+from helpers.job_models import EPOCHS, JOBS, LR, dice_loss
 from helpers.launch import CONTENDERS, PYTHON, figures, said, side_by_side
 from helpers.paired import interleaved, medians
 from helpers.quick import parse_with_quick
@@ -36,28 +36,24 @@ BASELINES = ("DDP", "DDP-fused")
 COMPUTING_PROGRAMS = (*BASELINES, "fit", "loop", "driver")
 VARIABLES = {"GLOO_SOCKET_IFNAME": "lo", "KERAS_BACKEND": "torch"}
 MODEL_FILE = """\
-import sys
-
-sys.path.append({contenders!r})
 from helpers.job_models import JOBS
 
 
 def get_model():
     return JOBS[{job!r}].build()
-
-
-def get_loss():
-    return JOBS[{job!r}].loss
 """
 
 
 def run_driver(job: str, folder: Path) -> float:
     """Train by `TrainingDriver`, and return the last validation loss."""
-    (folder / "net.py").write_text(MODEL_FILE.format(contenders=str(CONTENDERS), job=job))
+    (folder / "net.py").write_text(MODEL_FILE.format(job=job))
     files = {"model": "net.py", "train-data": "train.h5", "val-data": "val.h5", "checkpoint": "saved", "output": "out"}
     flags = [f"--{flag}={folder / name}" for flag, name in files.items()]
     flags += f"--batch {JOBS[job].batch} --epochs {EPOCHS} --optimizer adamw --lr {LR} --checkpoint-interval 1".split()
-    said(["mpirun", "-np", str(DDP_RANKS + 1), PYTHON, "-m", "nnlo.drivers.TrainingDriver", *flags])
+    if JOBS[job].loss is dice_loss:
+        flags += ["--loss", "helpers.job_models:dice_loss"]
+    driver = [PYTHON, "-m", "nnlo.drivers.TrainingDriver", *flags]
+    said(["mpirun", "-np", str(DDP_RANKS + 1), *driver], PYTHONPATH=str(CONTENDERS))
     [history] = folder.glob("out/*history.json")
     return float(json.loads(history.read_text())["epochs"][-1]["val_loss"])
 
@@ -122,7 +118,8 @@ def main() -> None:
     parser.add_argument("--rows", type=int, default=8192, help='the size of the training set of the job "sleeping"')
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--out", type=Path, help="a JSON file for the results")
-    arguments = parse_with_quick(parser, jobs=["unet", SLEEPING], steps=2, ranks=2, rows=32)
+    few = ["DDP", "fit", "loop", "driver"]
+    arguments = parse_with_quick(parser, jobs=["unet", SLEEPING], programs=few, steps=2, ranks=2, rows=32)
     results = {job: measure(job, arguments) for job in arguments.jobs}
     print_table(results)
     if SLEEPING in results:
