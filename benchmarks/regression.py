@@ -6,7 +6,7 @@
     python benchmarks/regression.py ../before --parts readme --headlines cnn large --rounds 3
 
 The part `readme` runs this checkout's scripts for the rows of the README's table (`helpers/headlines.py`), with each
-checkout's nnlo in turn. A round of all rows takes about half an hour, and the rows with hosts need root.
+checkout's nnlo in turn. The rows with hosts need root.
 
 In the other parts, both checkouts run the same programs in turns of 0.1 s (`helpers/turns.py`). The part `throughput`
 compares the samples/s of the workloads of `throughput.py`. The part `buffers` compares the time of a step and the peak
@@ -67,9 +67,14 @@ def read_peak_mib(contender: Contender) -> float:
     return int(kib) / 1024
 
 
+def find_pythons(checkout: Path) -> dict[str, str]:
+    """The interpreters of this checkout and of the other."""
+    return {"this": PYTHON, "other": str(checkout.resolve() / ".venv/bin/python")}
+
+
 def compare_table(flags: list[str], arguments: argparse.Namespace) -> str:
     """The cells of a row for `contenders/table.py` with these flags."""
-    pythons = {"this": PYTHON, "other": str(arguments.checkout.resolve() / ".venv/bin/python")}
+    pythons = find_pythons(arguments.checkout)
     script = [str(CONTENDERS / "table.py"), "--rows", str(arguments.rows), *flags]
     commands = {name: ([python, *script], 1) for name, python in pythons.items()}
     with started(commands, arguments.rounds * arguments.seconds) as contenders:
@@ -92,7 +97,7 @@ def report_buffers(arguments: argparse.Namespace) -> None:
 
 
 def report_headlines(arguments: argparse.Namespace) -> None:
-    pythons = {"this": PYTHON, "other": str(arguments.checkout.resolve() / ".venv/bin/python")}
+    pythons = find_pythons(arguments.checkout)
 
     @cache  # some commands print several of the figures
     def run(command: str, checkout: str, _round: int) -> str:

@@ -22,7 +22,7 @@ from torch.utils.data import Dataset
 from nnlo.model.inspect.generators import get_state, is_generator, set_state
 from nnlo.model.inspect.saved_tensors import has_escaped
 from nnlo.model.inspect.walker import is_holder, is_writer, iterate_items, list_members, list_slots, refill, walk
-from nnlo.tensors.named import as_bytes
+from nnlo.tensors.named import have_same_bytes
 
 
 class ObjectState:
@@ -105,5 +105,5 @@ def _restore_dict(mapping: dict[Any, Any], items: dict[Any, Any]) -> None:
 def _restore_tensor(tensor: Tensor, values: Tensor) -> None:
     if tensor.shape != values.shape:
         tensor.data = values.to(tensor.device, copy=True)
-    elif not torch.equal(as_bytes(tensor), as_bytes(values)):  # a mapped file or a result of `expand` may be read-only
+    elif not have_same_bytes(tensor, values):  # a mapped file or a result of `expand` may be read-only
         tensor.detach().copy_(values)
